@@ -97,6 +97,7 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     by_key = {resource.key: resource for resource in _resources_by_stage(spec, facts, context)}
     ordered: Iterable[Resource] = by_key.values()
 
+    # The versions differ only once an upgrade has switched this host to its target.
     old_version = spec.cluster.kubernetes_version
     new_version = context.spec.cluster.kubernetes_version
     if spec.serves_api and old_version != new_version and minor_of(old_version) == minor_of(new_version):
@@ -152,7 +153,7 @@ def _reorder_for_patch_upgrade(ordered: Iterable[Resource], context: Context) ->
     kubelet_unit = kubelet(context)[-1]
     moved = (api_server_runner, kubelet_unit)
     for resource in ordered:
-        if isinstance(resource, StopBarrier) and resource.name == "version":
+        if isinstance(resource, StopBarrier) and resource.name == "version":  # see `_upgrade_barriers`
             still_stopped = tuple(runner for runner in resource.stopped if runner != api_server_runner)
             yield replace(resource, stopped=still_stopped)
         elif resource == scheduler_runner:

@@ -319,7 +319,9 @@ def _run_command(arguments: argparse.Namespace) -> None:
             print(setup(state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))
         case "backup":
             warning = write_backup(state_dir, arguments.file, _read_secret())
-            print(Pki(state_dir).all_ca_cert_hashes()[-1])
+            newest_ca_cert_hash = Pki(state_dir).all_ca_cert_hashes()[-1]
+            # `kfctl backup` expects the hash on the first line, and then the warning.
+            print(newest_ca_cert_hash)
             print(warning)
         case "restore":
             print(restore_backup(state_dir, arguments.file, _read_secret(), arguments.address, arguments.trusted))

@@ -206,7 +206,12 @@ class Disks:
             if record.mount != mount:
                 continue
             is_still_on_disk = self._mounts.holding(self._mounts.resolve(record.path)) == mount
-            if is_still_on_disk and (self._marker_number(record) or _OTHER_DATA) >= record.number:
+            if not is_still_on_disk:
+                continue
+            # A missing marker counts like one of other data. A number below the record's belongs to a stale copy.
+            marker_number = self._marker_number(record) or _OTHER_DATA
+            has_recorded_data = marker_number >= record.number
+            if has_recorded_data:
                 return True
         return False
 

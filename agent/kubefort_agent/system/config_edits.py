@@ -230,7 +230,7 @@ class Edits:
             file = local(self._root, path)
             if original is None:  # Kubefort created the file
                 files.remove(file)
-            elif read(self._root, path) not in (None, original):
+            elif read(self._root, path) not in (None, original):  # it still exists, and has Kubefort's keys
                 files.rewrite(file, original)
             if record.private and file.exists():
                 content = self._syntax.parse(original or b"", path)

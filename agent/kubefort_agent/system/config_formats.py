@@ -88,7 +88,8 @@ class ContainerdToml:
             document = tomlkit.parse(source)
             _update(document, document.unwrap(), wanted)
             edited = tomlkit.dumps(document).encode()
-            if not any(changed_keys(self.parse(edited, ""), wanted)):
+            has_wanted_content = not any(changed_keys(self.parse(edited, ""), wanted))
+            if has_wanted_content:
                 return edited
         # tomlkit cannot extend every mix of dotted keys and split tables. Write a new file, with the comments on top.
         comments = re.findall(rb"^[ \t]*(#.*)$", text, re.MULTILINE)
@@ -103,7 +104,11 @@ class ContainerdToml:
             original["version"] = written["version"]
 
     def keep_dependencies(self, reverted: Data, current: Data, original: Data) -> None:
-        """Put back into `reverted` those of Kubefort's keys that the owner's later edits need."""
+        """Put back into `reverted` those of Kubefort's keys that the owner's later edits need.
+
+        `original` is the content before Kubefort's edit, `current` is the content now, and `reverted` is `current`
+        without Kubefort's keys. So where `reverted` differs from `original`, the owner has made an edit.
+        """
         # The plugin sections that the owner has added are written for the version that Kubefort set.
         loses_version = "version" in current and "version" not in reverted
         if loses_version and reverted.get("plugins") != original.get("plugins"):

@@ -96,9 +96,10 @@ async def last_run(unit: str) -> Run:
             entries_by_run.setdefault(run_id, []).append(entry)
     if not entries_by_run:
         return Run()
-    last_two = [_summarize_run(id, entries) for id, entries in list(entries_by_run.items())[-2:]]
-    failed = [candidate for candidate in last_two if candidate.failed]
-    return failed[-1] if failed else last_two[-1]
+    newest_ids = list(entries_by_run)[-2:]
+    newest_runs = [_summarize_run(id, entries_by_run[id]) for id in newest_ids]
+    failed_runs = [summary for summary in newest_runs if summary.failed]
+    return failed_runs[-1] if failed_runs else newest_runs[-1]
 
 
 def _summarize_run(id: str, entries: list[_JournalEntry]) -> Run:

@@ -153,7 +153,9 @@ def kubelet(
     actual_flags = {flag: flag_values(value) for flag, value in flags_in(words).items()}
     reasons = _flags_not_in_force(actual_flags, flags)
 
-    if "--config" in reasons or "config" not in actual_flags:
+    reads_other_config = "--config" in reasons
+    reads_no_config = "config" not in actual_flags
+    if reads_other_config or reads_no_config:
         for setting in ("--config", *fields):
             reasons[setting] = f"the kubelet does not read {FIXED_PATHS['config']}"
 
@@ -164,7 +166,8 @@ def kubelet(
 
     operator_flags = {flag.replace("_", "-"): flag_values(value) for flag, value in flags.items()}
     for flag, values in actual_flags.items():
-        if flag in _SET_BY_KUBEFORT or values == operator_flags.get(flag):  # the host's owner has not added it
+        is_from_host_owner = flag not in _SET_BY_KUBEFORT and values != operator_flags.get(flag)
+        if not is_from_host_owner:
             continue
         if field := _overridden_field(flag, values, wanted_fields):
             reasons[_top_level(field)] = f"the kubelet's flag --{flag} overrides its {field}"
@@ -178,7 +181,10 @@ def _top_level(field: str) -> str:
 def _flags_not_in_force(
     actual_flags: Mapping[str, Sequence[str]], operator_flags: Mapping[str, FlagValue]
 ) -> dict[str, str]:
-    """Return --FLAG → why, for each of Kubefort's and the operator's flags that is missing or has another value."""
+    """Return --FLAG → why, for each of Kubefort's and the operator's flags that has another value.
+
+    A missing flag counts too, unless it is one of Kubefort's FIXED_PATHS. The caller reports a missing --config.
+    """
     reasons = {}
     for flag, value in {**FIXED_PATHS, **operator_flags}.items():
         wanted = flag_values(value)

@@ -171,7 +171,7 @@ class Anycast:
             return
         old_config = self._config
         self._config = config
-        self._repair_at = now
+        self._repair_at = now  # makes `_apply` update the kernel
         if config.health != old_config.health:
             self._health.configure(config.health, now)
         log_info("configuration reloaded")
@@ -229,6 +229,7 @@ class Anycast:
                 self._other_hosts_check.configure(None, now)
             self._other_hosts_check = None
         elif self._other_hosts_check is None:
+            # Start the check. From now on, the other hosts have _OTHERS_ANSWER_S to answer.
             self._other_hosts_check = Eligibility()
             self._other_host_answered_at = now
             self._other_hosts_check.configure(_health_check_through_routers(self._config), now)
@@ -290,7 +291,8 @@ class Anycast:
                 self._add_address(address)
             self._announcements.write(routes, now)
             self._repair_at = min(self._repair_at, self._announcements.deadline)
-            if self._keep_address_until is None:
+            needs_address_to_finish_requests = self._keep_address_until is not None
+            if not needs_address_to_finish_requests:
                 # Include the configured addresses, because a killed process may have left one without a route.
                 unannounced = self._loopback_addresses.union(self._config.addresses) - routes.keys()
                 for address in unannounced:
@@ -336,7 +338,7 @@ class Anycast:
             # The agent may be about to restart the API server. If it does, the health check withdraws the address.
             hold_s = _DEFAULT_MOVE_HOLD_S if request.hold_s is None else request.hold_s
             self._move_until = now + hold_s
-        self._poll_at = now
+        self._poll_at = now  # makes `step` due at once
         self._waiting_clients.append(client)
         return None
 

@@ -327,6 +327,7 @@ class RouterConnections:
             self._flows_added_to_list += len(new_flows)
             may_have_missed_some = len(new_flows) == _READ_LIMIT
             if may_have_missed_some or self._flows_added_to_list > MAX_ADDED:
+                # Bring the next list forward, because it replaces the current one.
                 self._list_at = min(self._list_at, self._listed_at + _EARLY_LIST_AFTER_S)
 
         list_is_due = now >= self._list_at and now >= self._listed_at + _LIST_AT_MOST_EVERY_S

@@ -238,7 +238,8 @@ class ConnectionDrain:
             os.close(self._nft_pidfd)
         if self._nft_pid is not None:
             exited_pid, exit_status = os.waitpid(self._nft_pid, os.WNOHANG)
-            if not exited_pid:
+            is_still_running = exited_pid == 0
+            if is_still_running:
                 os.kill(self._nft_pid, signal.SIGKILL)
                 os.waitpid(self._nft_pid, 0)
             elif exit_status != 0 and self.forwarding:

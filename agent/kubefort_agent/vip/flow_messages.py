@@ -101,7 +101,7 @@ class Codec:
         for_earlier_process = kind in (FLOWS, ONLY_FLOWS) and session != self.session
         if received_before or for_earlier_process:
             raise AuthError("auth-replayed", "the message is for an earlier process, or was received before")
-        if key_id != _UNSIGNED_KEY_ID:
+        if key_id != _UNSIGNED_KEY_ID:  # anyone can forge the sequence number of an unsigned message
             self._record_sequence(source, key_id, sequence)
         return Message(kind, session, list_id, flow_size, flows)
 

@@ -243,6 +243,7 @@ class HealthChecker:
                 return None
             self._begin_check(now)
         elif not ready:
+            # While a check runs, `deadline` is its timeout. Between checks, it is the start of the next one.
             return self._on_timeout(now) if now >= self.deadline else None
 
         try:

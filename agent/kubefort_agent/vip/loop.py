@@ -153,7 +153,8 @@ class Loop:
             self._conflict_detector.read()
 
         # If one of the packets has started nft again, a takeover must wait for that run.
-        if nft_exited and self._drain.fileno() is None:
+        nft_runs_again = self._drain.fileno() is not None
+        if nft_exited and not nft_runs_again:
             self._perform(now, self._machine.prepared(now))
         self._on_machine_timer(now)
 
@@ -407,6 +408,7 @@ class Loop:
 
     def _join_group(self, now: float) -> None:
         """Open the sockets and start as a backup. Retry later if the interface or the source address is missing."""
+        # Schedule the retry first. Only success cancels it, at the end of this method.
         self._join_at = now + _RETRY_S
         config = self._config
         try:
@@ -516,7 +518,7 @@ class Loop:
                 return False
             close_on_failure.pop_all()
 
-        # Restart the tracking of connections, with the new addresses.
+        # Restart the tracking of connections. The caller, `reload`, then gives it the new addresses.
         self._connections.reset_all_except({codec.pack_address(address) for address in config.all_addresses})
         self._connections.close()
         self._connections.on_claimed(now)

@@ -385,16 +385,19 @@ class StateMachine:
         `_live_master` is the master to which a later takeover would forward connections, or None if it would
         forward none.
         """
-        self._record_master_health(now, priority)
+        self._record_master_health(now, priority)  # updates `_master_slow_since`
 
-        if self._pending_takeover is not None and source == self._pending_takeover.master:
-            if not self._relieving:
-                self._set_prepare_timeout(now, priority, interval)
-                if self._master_is_leaving or priority <= self.priority(now):
-                    return []
-            elif self._master_slow_since is not None:
+        is_taking_over_from_sender = self._pending_takeover is not None and source == self._pending_takeover.master
+        if is_taking_over_from_sender and self._relieving:
+            master_is_still_slow = self._master_slow_since is not None
+            if master_is_still_slow:
                 # Keep waiting for `prepared`: a takeover without forwarding would break connections.
                 self.deadline = now + self.master_down_interval(now)
+                return []
+        elif is_taking_over_from_sender:
+            # This also sets `_master_is_leaving` if the advertisement says so.
+            self._set_prepare_timeout(now, priority, interval)
+            if self._master_is_leaving or priority <= self.priority(now):
                 return []
 
         # Any pending takeover is cancelled: the master has recovered or failed, or another backup was faster.
@@ -460,15 +463,18 @@ class StateMachine:
 
     def _relieve_if_slow(self, now: float, master_priority: int) -> list[Action]:
         """Take over if the master's server is slow, and this router is doing better and has waited long enough."""
-        if self._master_slow_since is None:
+        if self._master_slow_since is None:  # the master is not slow
             return []
-        if self.takeover_delay is None or now < self._ignored_hold_until:
+        if self.takeover_delay is None:  # this host's server is no better
             return []
-        configured_priority = master_priority + SLOW_PENALTY
-        wait = self.takeover_delay + _wait_after_slow_check(self.settings.priority, configured_priority)
-        if now - self._master_slow_since < wait:
+        if now < self._ignored_hold_until:  # this router has stepped down because another master did not hear it
+            return []
+        master_configured_priority = master_priority + SLOW_PENALTY
+        wait_s = self.takeover_delay + _wait_after_slow_check(self.settings.priority, master_configured_priority)
+        if now - self._master_slow_since < wait_s:
             return []
 
+        # `_take_over` replaces the deadline with the timeout of its Prepare action.
         master_down_deadline = self.deadline
         actions = self._take_over(now, "the master's server is slow, and this host's is not")
         if self.preparing:
@@ -522,9 +528,10 @@ class StateMachine:
         if self.handing_over and now >= self._offer_until:
             if self.stopping:
                 return [Send(LEAVING_PRIORITY), *self.leave("stopped, no backup took over")]
-            self._become(State.MASTER, "handover timed out, no backup took over")
+            self._become(State.MASTER, "handover timed out, no backup took over")  # clears `handing_over`
 
         actions = self._advertise(now, due_at=self.deadline)
+        # An offer is useful only while a successor still has the time to prepare.
         if self.handing_over and now < self._offer_until - PREPARE_TIMEOUT_S:
             # Repeat the offer: it may have been lost, and the advertisement cancels one that has not been acted on.
             actions.append(self._offer)
@@ -534,7 +541,9 @@ class StateMachine:
         """Handle an advertisement from a second master, and decide which of the two keeps the VIP."""
         if priority == LEAVING_PRIORITY:
             return self._advertise_if_master(now)
-        self.relieved = priority == TAKE_PRIORITY and now - self._recovered_at < LATE_RELIEF_S
+        sender_took_over_from_slow_master = priority == TAKE_PRIORITY
+        was_slow_until_recently = now - self._recovered_at < LATE_RELIEF_S
+        self.relieved = sender_took_over_from_slow_master and was_slow_until_recently
         if self.handing_over:
             return self._finish_handover(now, interval)
 
@@ -562,7 +571,8 @@ class StateMachine:
             return []
 
         # A router that has only just claimed the VIP lost a race, and has nothing to drain.
-        lost_race = priority != TAKE_PRIORITY and master_for_s <= self.settings.interval
+        sender_took_over_from_slow_master = priority == TAKE_PRIORITY
+        lost_race = not sender_took_over_from_slow_master and master_for_s <= self.settings.interval
         drain = self.healthy and not lost_race
         local_priority = self.priority(now)
         reason = f"preempted by priority {priority} (local priority {local_priority})"

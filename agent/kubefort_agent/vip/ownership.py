@@ -72,6 +72,7 @@ class Ownership:
             if len(address) == IPV6_SIZE:
                 self._kernel.wait_local(address, _IPV6_ACTIVATION_TIMEOUT_S)
         self.held = True
+        # While the VIP is held, only a failed renewal needs to wake the event loop.
         self._renewal.report_success = False
         self.announce(now)
         for route in self._config.routes:

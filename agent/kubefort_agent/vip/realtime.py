@@ -121,8 +121,11 @@ def drop_file_pages() -> None:
             is_header = "-" in fields[0]
             if is_header:
                 mapping = _read_only_file_mapping(fields)
-            elif mapping is not None and fields[0] == "Anonymous:" and fields[1] == "0":
-                # Skip mappings with anonymous pages: modified pages, even by the loader, cannot be read from the file.
+                continue
+            # Skip mappings with anonymous pages: modified pages, even by the loader, cannot be read from the file.
+            is_unmodified = fields[:2] == ["Anonymous:", "0"]
+            if mapping is not None and is_unmodified:
+                # The first advice fails for locked memory, and the second one needs Linux 5.18.
                 for advice in (_MADV_DONTNEED, _MADV_DONTNEED_LOCKED):
                     madvise(mapping.start, len(mapping), advice)
 

@@ -142,6 +142,7 @@ class NewConnections:
                 packet, sender = self._socket.recvfrom(64)
             except OSError:
                 break
+            # The low 4 bits of an IPv4 header are its length in 32-bit words.
             tcp_start = (packet[0] & 0x0F) * 4 if self._has_ip_header else 0
             client_port = packet[tcp_start : tcp_start + 2]
             server_port = packet[tcp_start + 2 : tcp_start + 4]

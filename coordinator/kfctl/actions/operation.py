@@ -33,6 +33,7 @@ def only_candidate(operations: Sequence[OperationState], verb: str) -> str:
         for operation in operations
         if operation.status == "running" or (operation.resumable and not operation.superseded_by)
     ]
+    # The sets of statuses are in order of preference. The first one that has any operation decides.
     for statuses in _CANDIDATE_STATUSES[verb]:
         candidates = [operation for operation in unfinished if operation.status in statuses]
         if len(candidates) == 1:

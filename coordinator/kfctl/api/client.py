@@ -165,7 +165,10 @@ class Client:
         return await self._overview(query, wire.GetOverviewRequest())
 
     async def _overview(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> Overview:
-        """Return the overview with all selected hosts, and ask by name for those that one response leaves out."""
+        """Return the overview with all selected hosts.
+
+        A response may leave out some hosts, and then lists their names. Ask for those by name until none is left.
+        """
         overview, remaining_names = await self._overview_page(query, request)
         hosts_by_name = {host.name: host for host in (*overview.other_hosts, *overview.hosts)}
         ordered_names = [host.name for host in overview.hosts] + remaining_names
@@ -428,6 +431,7 @@ async def connect(config: Path, *, redact: bool = False, wait_s: float | None = 
     async with Client(operator, config, redact=redact) as client:
         await client.wait_for_leader(coordinators.ELECTION_S if wait_s is None else wait_s)
         await client.follow_fleet_ca()
+        # Check again, because following a rotation of the fleet CA may have renewed the certificate already.
         if client.operator.renew_from <= time.time():
             await renewal.renew(client.operator, client.renew, config)
         yield client

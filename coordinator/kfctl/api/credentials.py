@@ -107,12 +107,19 @@ def _lost_node_address() -> str | None:
 def _after_missed_rotation(operator: Operator, root_credentials: Path) -> Operator:
     """Return `operator` or, if it missed a rotation of the fleet CA, root's credentials from that directory."""
     ca_file = root_credentials / "ca.crt"
-    if not os.path.exists(ca_file) or ca_file.read_text() in operator.identity.ca:
+    if not os.path.exists(ca_file):
+        return operator
+    # A `ca` is PEM text. During a rotation, it has both the old and the new CA.
+    operator_trusts_root_ca = ca_file.read_text() in operator.identity.ca
+    if operator_trusts_root_ca:
         return operator
     root_identity = Identity.load(root_credentials)
-    if operator.identity.ca in root_identity.ca:  # the rotation is in progress
+    is_rotation_in_progress = operator.identity.ca in root_identity.ca
+    if is_rotation_in_progress:
         return operator
-    if identity.not_after(root_identity.ca) < identity.not_after(operator.identity.ca):  # this host missed it
+    # The two have different CAs. The one that expires first is the older, so its holder has missed the rotation.
+    root_has_missed_rotation = identity.not_after(root_identity.ca) < identity.not_after(operator.identity.ca)
+    if root_has_missed_rotation:
         return operator
     return admitted(operator.address, root_identity)
 

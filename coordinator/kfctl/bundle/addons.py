@@ -111,6 +111,7 @@ class Collector:
         """Return what the add-ons need. Charts that are `present` are not downloaded again. Raises KubefortError."""
         artifacts = AddonArtifacts(charts=dict(present))
         addons = self.config.cluster.all_addons
+        # The APIs that a chart finds when it is rendered. `_images_of_install` adds those that each add-on defines.
         apis = _built_in_apis() | set(self.config.api_versions)
 
         # First pass: render as on a new cluster, where a chart finds only the CRDs of the add-ons before it.

@@ -254,6 +254,7 @@ def _copy_addons_of_base(bundle: _Bundle, base: _BaseBundle, artifacts: list[Bun
         key = _artifact_key(original)
         if key not in by_key:
             by_key[key] = bundle.copy(base.directory, original, _with_unique_name(original))
+        # Record which add-ons need the file, also if the new bundle has it already.
         by_key[key] = msgspec.structs.replace(by_key[key], addons=original.addons)
     return list(by_key.values())
 

@@ -232,8 +232,10 @@ def _progress_bar(done: int, remaining: int | None) -> Iterator[Callable[[int], 
         return
     from rich import console, progress
 
-    # `remaining` is None if the server did not send a length. That and 0 are passed on as they are.
-    total = done + remaining if remaining else remaining
+    if remaining:
+        total: int | None = done + remaining
+    else:
+        total = remaining  # 0, or None if the server did not send a length
     columns = (progress.BarColumn(), progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn())
     with progress.Progress(*columns, console=console.Console(stderr=True), transient=True) as bar:
         task = bar.add_task("", total=total, completed=done)

@@ -142,6 +142,7 @@ class RegistryClient:
 
         Blobs stay next to `target` until it is complete, so that an interrupted pull continues.
         """
+        # A reference names either the manifest of one image, or an index that lists a manifest for each platform.
         named_manifest = self._manifest(reference, reference.version)
         is_index = bool(named_manifest.parsed.manifests)
         image_manifest = named_manifest

@@ -143,12 +143,16 @@ def add(config: Path, *, source: str, name: str, from_s3: bool, timeout: float, 
     from kfctl.local import staging
 
     # With --from-s3 there is no FILE, so click puts NAME into `source`, and `name` stays empty.
-    has_file = bool(name) if from_s3 else bool(source)
-    if (has_file and from_s3) or (not has_file and not from_s3):
+    has_both_file_and_s3 = from_s3 and bool(name)
+    has_neither_file_nor_s3 = not from_s3 and not source
+    if has_both_file_and_s3 or has_neither_file_nor_s3:
         raise click.UsageError("specify either FILE or --from-s3")
     file = Path(source).resolve()
     if from_s3:
-        run(perform(config, "etcd-snapshot-fetch", FetchSnapshotArguments(source), timeout, output, dry_run=dry_run))
+        name_in_s3 = source
+        run(
+            perform(config, "etcd-snapshot-fetch", FetchSnapshotArguments(name_in_s3), timeout, output, dry_run=dry_run)
+        )
         return
 
     async def send() -> None:

@@ -203,7 +203,8 @@ def apply(
     if component and multi_minor:
         raise click.UsageError("--component cannot be used with --multi-minor")
     if component:
-        arguments = run(of_component(config, component, version, options, () if dry_run else bundles))
+        bundles_to_add = () if dry_run else bundles  # `of_component` adds them, which a dry run must not
+        arguments = run(of_component(config, component, version, options, bundles_to_add))
         run(apply_component(config, arguments, timeout, output, dry_run=dry_run, yes=yes))
         return
     if dry_run:

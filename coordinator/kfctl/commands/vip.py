@@ -72,7 +72,8 @@ def _query_for_more_hosts(overview: Overview) -> HostQuery | None:
         address_hosts.update(address.candidates, address.draining)
     has_bgp_settings = bool(overview.cluster and overview.cluster.bgp)
     uses_bgp = has_bgp_settings or any(member.bgp for member in members(overview))
-    # Any host may have BGP sessions. Of a large fleet, the hosts with Service addresses matter most.
+    # Any host may have BGP sessions, so ask for as many hosts as can be listed. If the fleet is too large for that,
+    # prefer the hosts with Service addresses, if there are any.
     is_small_fleet = overview.summary.hosts <= MAX_HOSTS
     if uses_bgp and (is_small_fleet or not address_hosts):
         return HostQuery(limit=MAX_HOSTS)

@@ -167,7 +167,7 @@ class DashboardSource:
         answer = self._cached_query((listed.id, listed.ended))
         if answer.value is None or answer.error is not None:
             interval = REFRESH_S
-        elif answer.value.status == "running":
+        elif answer.value.status == "running":  # the more phases it has, the less often it is fetched
             interval = max(REFRESH_S, len(answer.value.phases) / PHASES_PER_S)
         else:
             interval = RECONNECT_S  # a finished operation does not change
@@ -194,6 +194,7 @@ class DashboardSource:
 
     async def _fetch_live(self) -> Overview:
         """Fetch the overview, after connecting if needed, and note an outage or a change of the leader."""
+        # Reconnect now and then, because connecting renews the certificate. The clock may have been set back.
         if abs(time.time() - self._connected_at) > RECONNECT_S:
             await self._disconnect()
         try:

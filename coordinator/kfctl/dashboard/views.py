@@ -99,10 +99,12 @@ def _picture(source: DashboardSource, live: Overview) -> Picture:
     health = checked_overview.health if checked_overview else None
     hosts = {host.name: host for host in live.known_hosts}
     if checked_overview:
-        # The live overview of a large fleet lists the unhealthy hosts, but can lack one that only the check flags.
-        # Add those hosts as their agents report them. Any other host is among the live ones, or has recovered.
+        # The live overview of a large fleet lists the hosts whose agents report a problem, so it can lack a host in
+        # which only the check has found one. Add such a host as Ready, as its agent reports; it is flagged below.
+        # A host whose agent reported a problem during the check is either in the live overview, or has recovered.
         for host in checked_overview.hosts:
-            if host_rows.host_state(host, live.time) == "Ready":
+            agent_reports_ready = host_rows.host_state(host, live.time) == "Ready"
+            if agent_reports_ready:
                 hosts.setdefault(host.name, replace(host, state="Ready"))
 
     reported_rows = [host_rows.row_of(host, live.time) for host in hosts.values()]
@@ -273,9 +275,12 @@ def _with_flagged_hosts(picture: Picture, query: HostQuery, reported: Sequence[H
     """
     only_flagged = replace(picture.overview, hosts=tuple(picture.flagged.values()))
     matching_flagged = host_rows.queried(only_flagged, replace(query, offset=0)).hosts
-    # If the query selects by state, the coordinator has judged every flagged host by the wrong state.
-    misplaced_names = set(picture.flagged) if query.states else {host.name for host in matching_flagged}
-    hosts = [host for host in reported if host.name not in misplaced_names]
+    if query.states:
+        # The coordinator has selected by the wrong state, so no flagged host stays where it has put it.
+        names_to_remove = set(picture.flagged)
+    else:
+        names_to_remove = {host.name for host in matching_flagged}
+    hosts = [host for host in reported if host.name not in names_to_remove]
     if query.offset == 0:
         return [*matching_flagged, *hosts]
     return hosts
@@ -296,7 +301,7 @@ async def _hosts(picture: Picture, params: Params) -> Data:
         return {"error": str(error)}
     wanted_page = paging.number(params)
     selection = await _select_hosts(picture, replace(query, offset=paging.offset(wanted_page)))
-    page = paging.describe(wanted_page, selection.matched)
+    page = paging.describe(wanted_page, selection.matched)  # the last page, if the wanted one does not exist
     is_past_last_page = page["number"] < wanted_page
     if selection.hosts is not None and is_past_last_page:
         selection = await _select_hosts(picture, replace(query, offset=paging.offset(page["number"])))

@@ -37,7 +37,7 @@ def problems(spec: NodeSpec | None, host: str) -> Iterator[Finding]:
         restore = fixes.script(f"{set_state_aside} && kfctl restore BACKUP --bundle DIR")
         yield _problem(damaged_state, detail, fixes.by_hand("", *restore, host=node_name, destructive=True))
 
-    if _has_lost_data(paths.REPLICA, spec=None):
+    if _has_lost_data(paths.REPLICA, spec=None):  # without a spec, this checks only for corruption
         fix = _run_on(node_name, set_state_aside, "systemctl start kubefort-coordinator")
         yield _problem([paths.REPLICA], "the coordinator gets a new copy of its state from etcd", fix)
 

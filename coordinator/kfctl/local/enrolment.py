@@ -253,13 +253,14 @@ async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> E
     answer = await _retry_while_busy(lambda: _send(request, target.address, ca))
     fleet_address = answer.fleet_address or host_port(target.host, paths.FLEET_PORT)
     host_identity = Identity(key, answer.certificate, answer.ca or ca)
-    if not answer.member and enrolled() is None:
+    is_readmitted_node = answer.member
+    if not is_readmitted_node and enrolled() is None:
         # An interrupted reset can leave another cluster's spec behind. Its term would fence this coordinator.
         files.remove(paths.SPEC)
     set_coordinator_address(fleet_address)
     host_identity.save(paths.IDENTITY)
     files.remove(paths.IDENTITY / _REQUEST_KEY)
-    return EnrolledHost(host_identity, fleet_address, earlier=False, node=answer.member)
+    return EnrolledHost(host_identity, fleet_address, earlier=False, node=is_readmitted_node)
 
 
 async def _send(request: wire.EnrolRequest, address: str, ca: str) -> wire.EnrolResponse:

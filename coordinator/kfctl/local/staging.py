@@ -48,8 +48,9 @@ def is_hidden(file: Path) -> bool:
 async def readable(
     client: Client, directory: Path, names: Iterable[str], *, keep_on_error: bool = False
 ) -> AsyncIterator[Path]:
-    """Yield a directory in which the leader can read those of the files `names` that exist: `directory`, or an upload.
+    """Yield a directory in which the leading coordinator can read the files `names`. Missing files are ignored.
 
+    That is `directory` itself if the leader can read it. Otherwise the files are uploaded, and deleted after the block.
     Set `keep_on_error` if an operation may still need the upload after kfctl has stopped following it.
     """
     directory = directory.absolute()

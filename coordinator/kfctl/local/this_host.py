@@ -160,10 +160,13 @@ async def networks() -> tuple[str, ...]:
 
 
 async def advertise_address(towards: str | None = None, near: Iterable[str] = ()) -> str:
-    """Detect a lasting address on the route to `towards`, else on the default route, else the host's only one.
+    """Detect the address at which other hosts reach this one. Raises InvalidInput.
+
+    Take the source address of the route to `towards`, else that of the default route, else the host's only address.
+    A lasting address is preferred to a temporary one.
 
     `near` are addresses of the cluster, such as its virtual IP. The first that needs no gateway replaces `towards`,
-    because a default route may lead through NAT. Raises InvalidInput.
+    because a default route may lead through NAT.
     """
     assigned = await own_addresses.assigned()
     destination = _first_on_networks(near, await networks()) or towards
@@ -176,7 +179,7 @@ async def advertise_address(towards: str | None = None, near: Iterable[str] = ()
             return lasting_address
 
     # No route has given an address. Accept the most lasting one that the host has, if there is only one.
-    best_state = min((entry.state for entry in assigned), default=None)
+    best_state = min((entry.state for entry in assigned), default=None)  # the most lasting state sorts first
     candidates = [entry.address for entry in assigned if entry.state == best_state and entry.state.is_usable]
     if len(candidates) == 1:
         return candidates[0]

@@ -81,7 +81,7 @@ def _phases_to_hide(operation: OperationState, terminal_height: int) -> int:
     unfinished_positions = [position for position, phase in enumerate(operation.phases) if phase.status != "done"]
     if not unfinished_positions:
         return 0
-    done_at_top = unfinished_positions[0]
+    done_at_top = unfinished_positions[0]  # the number of phases before the first unfinished one
     excess_lines = len(operation.phases) + _RESERVED_LINES - terminal_height
     count = min(done_at_top, excess_lines)
     # The hidden phases are replaced by one line, so hiding a single phase gains nothing.

@@ -218,8 +218,9 @@ def _cause_path(check: BenchmarkCheck, flag: str, cluster: Cluster) -> str:
     component = check.component
     if flag in cluster.component(component).extra_args:
         return f"components.{component}.extraArgs.{flag}"
-    sets_field = check.field is not None and check.field in cluster.kubelet
-    if check.id in _CAUSES and not sets_field:
+    # A few checks depend on another setting, unless the operator has set the kubelet's own field.
+    sets_kubelet_field = check.field is not None and check.field in cluster.kubelet
+    if check.id in _CAUSES and not sets_kubelet_field:
         return _CAUSES[check.id]
     if check.field:
         section = "kubeProxy" if component == PROXY else component

@@ -149,8 +149,10 @@ def _keep_flag(data: Object, current: Cluster, component: str, flag: str) -> lis
     if was_omitted:
         kept.append(KeptSetting(path, f"{KEPT_FLAGS[component][flag]}; {_HOW_TO_REMOVE}"))
 
+    # `_set_if_omitted` has made sure that `data` has this component and the flag.
     written = data["components"][component]
-    if flag == "encryption-provider-config" and (was_omitted or "extraVolumes" not in written):
+    omits_flag_or_volumes = was_omitted or "extraVolumes" not in written
+    if flag == "encryption-provider-config" and omits_flag_or_volumes:
         # Any of the volumes may hold the socket of a KMS plugin.
         for volume in running.extra_volumes:
             kept += _keep_access(data, current, component, PurePosixPath(volume.mount_path), f"--{flag} may need it")

@@ -212,7 +212,9 @@ def _patch_and_file_problems(name: str, cluster: Cluster, hosts: Sequence[HostEn
         if problems:
             yield from problems
             return
-    volumes_of_patch = patched_volumes(name, settings.patch) if run_modes == {"static-pod"} else []
+    # The component can rely on the patch's volumes only if it is a static pod on every host.
+    is_static_pod_everywhere = run_modes == {"static-pod"}
+    volumes_of_patch = patched_volumes(name, settings.patch) if is_static_pod_everywhere else []
     yield from file_problems(name, cluster, _unchanged_defaults(name, cluster), volumes_of_patch, run_modes)
 
 

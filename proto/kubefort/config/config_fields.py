@@ -164,11 +164,13 @@ def _mapping_problems(
     """Check each field of a mapping. The path of a field is `prefix` followed by its key."""
     for key, value in mapping.items():
         path = f"{prefix}{key}"
-        field_schema = schema.get(key, schema.get("*"))
+        field_schema = schema.get(key, schema.get("*"))  # "*" stands for any key
         if field_schema is None:
             similar = difflib.get_close_matches(str(key), schema, n=1, cutoff=0.75)
             message = f"unknown field; did you mean {similar[0]}?" if similar else "unknown field"
-            yield ConfigProblem(path, message, "error" if minor <= NEWEST else "warning", at_key=True)
+            # A version that is newer than the tables may have added the field.
+            tables_cover_version = minor <= NEWEST
+            yield ConfigProblem(path, message, "error" if tables_cover_version else "warning", at_key=True)
         elif value is not None:
             yield from _value_problems(value, field_schema, path, minor)
 

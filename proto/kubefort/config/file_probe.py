@@ -84,6 +84,7 @@ async def file_blocker(
         document["featureGates"] = {name: enabled for name, enabled in gates.items() if name not in removed_gates}
     command = [str(binary), *flags, "--write-config-to=/dev/null"]
     if component == SCHEDULER:
+        # Open no port, and name a placeholder API server so that the scheduler needs no kubeconfig.
         command += ["--secure-port=0", "--master=http://127.0.0.1:0"]
 
     # /tmp is read-only for the service.

@@ -177,6 +177,7 @@ async def _try_flags_and_gates(path: Path, probe: FlagProbe, removed_gates: set[
     if not await _accepts(path, probe.flags):
         return await _find_rejected_flags(path, probe.flags)
 
+    # The flags alone are accepted, so the feature gates are the cause.
     for gate in probe.gates:
         name = _gate_name(gate)
         if not await _knows_gate(path, probe.flags, name):

@@ -140,10 +140,11 @@ def _mirror_with_different_login(cluster: Cluster, name: str) -> str | None:
         return None
     # A registry without a hosts.toml of its own gets the mirrors of the default registry.
     uses_default_mirrors = not _needs_hosts_toml(registry) and DEFAULT_REGISTRY in cluster.registries
-    mirrors = host_files.mirror_logins(cluster, DEFAULT_REGISTRY if uses_default_mirrors else name)
-    if name in mirrors:
+    mirrors_by_host = host_files.mirror_logins(cluster, DEFAULT_REGISTRY if uses_default_mirrors else name)
+    is_itself_a_mirror = name in mirrors_by_host
+    if is_itself_a_mirror:
         return None
-    for host, mirror in mirrors.items():
+    for host, mirror in mirrors_by_host.items():
         if mirror.username != registry.username:
             return host
     return None
@@ -211,7 +212,8 @@ def _registry_errors(name: str, registry: Registry) -> Iterator[ConfigProblem]:
     for index, url in enumerate(registry.mirrors):
         if mirror_error := _mirror_error(url):
             yield ConfigProblem(f"{path}.mirrors[{index}]", mirror_error)
-    if name == DEFAULT_REGISTRY and registry != Registry(mirrors=registry.mirrors):
+    sets_more_than_mirrors = registry != Registry(mirrors=registry.mirrors)
+    if name == DEFAULT_REGISTRY and sets_more_than_mirrors:
         yield ConfigProblem(
             path, "only mirrors can be set for all registries; set the rest under a registry's own name"
         )

@@ -80,6 +80,7 @@ def problems(content: bytes | str, name: str, current: Cluster | None = None) ->
     YAML.
     """
     source = strict_yaml.parse(content, name)
+    # This also rewrites a version such as 1.36 in `source`. The result is None if there was none to rewrite.
     full_version = _resolve_minor_version(source, current)
     data = source.data
     file: ClusterFile | None = None
@@ -101,8 +102,9 @@ def problems(content: bytes | str, name: str, current: Cluster | None = None) ->
 
     if file is not None:
         file = _with_encryption_default(file, data)
-        versioned = msgspec.structs.replace(file, kubernetes_version=full_version or file.kubernetes_version)
-        reported = _validate_settings(versioned, data, current)
+        # Validation needs a patch version, but the returned file leaves that choice to the caller.
+        file_to_validate = msgspec.structs.replace(file, kubernetes_version=full_version or file.kubernetes_version)
+        reported = _validate_settings(file_to_validate, data, current)
         # Drop the problems of values that only refer to a file stored on the coordinator, which checks the real value.
         reported = [problem for problem in reported if not is_stored(source.texts.get(problem.path, ""))]
 

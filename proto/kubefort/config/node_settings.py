@@ -154,7 +154,8 @@ def _host_problems(
     node_names = flag_values(host.kubelet_extra_args.get("hostname-override"))
     if node_names and node_names != (host.name,):
         yield ConfigProblem("kubeletExtraArgs.hostname-override", _NODE_NAME_MESSAGE)
-    if host.own_kubelet != HostKubelet():
+    has_own_kubelet_settings = host.own_kubelet != HostKubelet()
+    if has_own_kubelet_settings:
         on_host = _kubelet_problems(kubelet.for_host(cluster, host.own_kubelet), on_worker=host.role == WORKER)
         yield from below("kubelet", [problem for problem in on_host if problem not in common_problems])
 
@@ -357,8 +358,9 @@ def _dropped_threshold_warnings(config: Config, flags: Mapping[str, FlagValue], 
     merges_defaults = minor >= MERGES_EVICTION and config.get("mergeDefaultEvictionSettings")
     if not signals and not merges_defaults:
         signals = list(config.get("evictionHard", ()))
-    replaces_defaults = any(_SIGNALS.fullmatch(signal) for signal in signals)
-    if not replaces_defaults:
+    # `signals` now holds those that replace the defaults. It is empty if the defaults stay.
+    has_valid_signal = any(_SIGNALS.fullmatch(signal) for signal in signals)
+    if not has_valid_signal:
         return
     dropped = [f"{signal}: {value}" for signal, value in _DEFAULT_EVICTION.items() if signal not in signals]
     if dropped:

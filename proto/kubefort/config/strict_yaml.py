@@ -177,6 +177,7 @@ class _StrictYamlReader:
                 raise _Rejected(key_node.start_mark, "a key must be a string")
             key = key_node.value
             if _HELM_VALUES.match(path):
+                # As in a values file, a key has a type too: `on` becomes "true".
                 key = kubectl_yaml.key_text(self.scalar(key_node))
             key_path = child(path, key)
             if key in result:

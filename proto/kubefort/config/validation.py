@@ -610,7 +610,8 @@ def _pod_subnet_size_problems(
     For example, a /16 has 256 ranges of size /24. `severity` applies to a subnet with too few ranges; one that is
     smaller than a single range is always an error.
     """
-    if cluster.pod_network != "routed" and not allocates_pod_cidrs(cluster.component("kube-controller-manager")):
+    is_routed = cluster.pod_network == "routed"
+    if not is_routed and not allocates_pod_cidrs(cluster.component("kube-controller-manager")):
         # The network plugin divides the subnet in its own way.
         return
     needed_ranges = max(host_count, 1)
@@ -620,20 +621,15 @@ def _pod_subnet_size_problems(
         range_count = 2**range_bits if range_bits >= 0 else 0
         has_mask_size = bool(cluster.node_cidr_mask_size.of(subnet.version))
         # With routed pods, Kubefort allocates the ranges, so the controller manager's limit need not apply.
-        may_be_large = cluster.pod_network == "routed" and has_mask_size
+        may_be_large = is_routed and has_mask_size
 
         if node_prefix > subnet.max_prefixlen:
             yield ConfigProblem(path, f"{subnet} cannot be divided into subnets of size /{node_prefix}")
         elif range_count < needed_ranges:
-            # This is log2, rounded up: five hosts need three bits.
-            needed_bits = (needed_ranges - 1).bit_length()
             capacity = f"it has a /{node_prefix} for {range_count} of {needed_ranges} hosts"
-            advice = f"use a /{node_prefix - needed_bits}, or a larger subnet if more hosts will join"
-            if has_mask_size:
-                advice += ", or raise nodeCidrMaskSize"
-            yield ConfigProblem(
-                path, f"{subnet} is too small: {capacity}; {advice}", severity if range_count else "error"
-            )
+            advice = _larger_subnet_advice(node_prefix, needed_ranges, has_mask_size=has_mask_size)
+            message = f"{subnet} is too small: {capacity}; {advice}"
+            yield ConfigProblem(path, message, "error" if range_count == 0 else severity)
         elif range_bits > _MAX_NODE_RANGE_BITS and not may_be_large:
             widest = node_prefix - _MAX_NODE_RANGE_BITS
             yield ConfigProblem(path, f"{subnet} is too large: kube-controller-manager accepts at most a /{widest}")
@@ -643,6 +639,16 @@ def allocates_pod_cidrs(manager: ComponentSettings) -> bool:
     """Return whether the controller manager gives each node a part of the pod subnets, unless those are routed."""
     flag = "allocate-node-cidrs"
     return flag not in manager.extra_args or manager.flag(flag, "false") not in FALSE
+
+
+def _larger_subnet_advice(node_prefix: int, needed_ranges: int, *, has_mask_size: bool) -> str:
+    """Say how to get `needed_ranges` ranges with the prefix length `node_prefix` out of a pod subnet."""
+    # This is log2, rounded up: five hosts need three bits.
+    needed_bits = (needed_ranges - 1).bit_length()
+    advice = f"use a /{node_prefix - needed_bits}, or a larger subnet if more hosts will join"
+    if has_mask_size:
+        advice += ", or raise nodeCidrMaskSize"
+    return advice
 
 
 def _service_subnet_problems(pods: Subnets, services: Subnets, severity: Severity) -> Iterator[ConfigProblem]:

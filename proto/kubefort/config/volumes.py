@@ -160,10 +160,13 @@ def _input_file_problems(
     volume = _volume_of(file, volumes)
     if volume is None:
         if file not in provided_files:
+            # A systemd unit reads the host's files without a volume.
+            runs_only_as_unit = modes == {"systemd"}
             advice = f"add {PurePosixPath(file).parent} to extraVolumes, or list it in files"
             message = f"no volume mounts {file}, so a container cannot read it; {advice}"
-            yield ConfigProblem(path, message, "warning" if modes == {"systemd"} else "error")
+            yield ConfigProblem(path, message, "warning" if runs_only_as_unit else "error")
     elif file in provided_files and not _sees_host_file(file, volumes, needs_write=False):
+        # The volume shows another directory of the host at this path, so the file must be provided there.
         path_on_host = PurePosixPath(volume.host_path, PurePosixPath(file).relative_to(volume.mount_path))
         if str(path_on_host) not in provided_files:
             yield ConfigProblem(path, f"the volume {volume.name} hides {file}; in files, use the path {path_on_host}")

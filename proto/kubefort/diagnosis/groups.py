@@ -109,12 +109,14 @@ def problems(overview: Overview) -> Iterator[Finding]:
             key = without_subject
         examples_by_key.setdefault(key, []).append(finding)
 
-    # A group is reported as one finding if it is large, or if the status of one of its hosts is missing. Its examples
-    # are then removed, so that those that remain are the findings to report host by host.
     for key, group in groups.items():
         described_hosts = {example.host for example in examples_by_key.get(key, ())}
-        if len(group.hosts) > EXAMPLES or not described_hosts.issuperset(group.hosts):
-            yield _describe_group(group, examples_by_key.pop(key, []))
+        is_large = len(group.hosts) > EXAMPLES
+        knows_every_status = described_hosts.issuperset(group.hosts)
+        if is_large or not knows_every_status:
+            # Take the examples out, so that only the findings to report host by host remain.
+            group_examples = examples_by_key.pop(key, [])
+            yield _describe_group(group, group_examples)
 
     ungrouped = [finding for examples in examples_by_key.values() for finding in examples]
     position = {host.name: index for index, host in enumerate(overview.known_hosts)}

@@ -233,7 +233,9 @@ def with_hosts(
 
     summary = _summarize(rows, query, len(matched))
     overview = replace(overview, hosts=selected, summary=summary, groups=host_groups, other_hosts=other_hosts)
-    return overview, [row.name for row in page[len(selected) :]]
+    # `selected` is the start of `page`, up to the host that reached `page_bytes`.
+    left_out = [row.name for row in page[len(selected) :]]
+    return overview, left_out
 
 
 def _quoted_workers(rows: Sequence[Row], host_groups: Sequence[Finding], host_findings: Sequence[Finding]) -> list[Row]:

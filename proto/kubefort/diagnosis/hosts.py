@@ -289,7 +289,8 @@ def unhealthy(
     if crash is not None:
         detail = f"{crash.summary}; {detail}"
         # Unusable data is repaired by rebuilding the etcd member from the others, which needs a quorum.
-        if has_quorum or not crash.unusable:
+        fixes_need_quorum = crash.unusable
+        if has_quorum or not fixes_need_quorum:
             todo = fixes.ordered((*fixes.filled(crash.fixes, host=host), *todo))
     if condition.log:
         detail += f"; last log line: {condition.log[-1]}"
@@ -310,6 +311,7 @@ def _show_logs(host: str, component: str, run_mode: str | None, *, connected: bo
 
 
 def _check_certificates(host: str, status: NodeStatus, now: float) -> Iterator[Finding]:
+    """Report certificates that expire soon, on disk or as a component serves them, and unfinished CA rotations."""
     soon = now + EXPIRES_SOON_S
     for certificate in status.certificates:
         name = certificate.name
@@ -322,7 +324,8 @@ def _check_certificates(host: str, status: NodeStatus, now: float) -> Iterator[F
                 hosts=(host,),
                 subject=name,
             )
-        if certificate.served == "another" and 0 < certificate.served_not_after < soon:
+        serves_other_than_file = certificate.served == "another"
+        if serves_other_than_file and 0 < certificate.served_not_after < soon:
             yield findings.SERVED_CERTIFICATE_EXPIRING.report(
                 f"the served certificate {name} is outdated and expires soon",
                 "the component has not loaded the newer certificate from disk",
@@ -375,18 +378,18 @@ def _is_applying_change(host: HostOverview, status: NodeStatus, now: float) -> b
     if not host.connected or any(condition.failed for condition in status.conditions):
         return False
     step = status.pending[0].reason if status.pending else None
-    if step == reasons.APPLYING and status.observed_generation <= host.generation:
+    agent_is_ahead = status.observed_generation > host.generation
+    agent_is_behind = status.observed_generation < host.generation
+    if step == reasons.APPLYING and not agent_is_ahead:
         return True  # the agent takes a newer spec only after this step
     # A host that has finished joining should report components. Only one that is still joining may have none.
     if host.stage == "node" and not status.conditions:
         return False
-    if status.observed_generation != host.generation:
-        was_just_published = 0 <= now - host.published < DELIVERY_S
-        is_spec_on_its_way = status.observed_generation < host.generation and was_just_published
-        if not is_spec_on_its_way:
-            return False
-        if status.converged:
-            return True
+    if agent_is_ahead:
+        return False
+    if agent_is_behind:
+        is_spec_on_its_way = 0 <= now - host.published < DELIVERY_S
+        return is_spec_on_its_way and (status.converged or step == reasons.COMPARING)
     return step == reasons.COMPARING
 
 

@@ -171,7 +171,8 @@ def _fixes(members: _VotingMembers, cluster: Cluster, overview: Overview) -> Fix
             when = "if a setting such as extraArgs stops etcd, correct it; this needs no quorum and keeps the data"
             todo.append(fixes.by_hand(when, "kfctl", "config", "edit"))
 
-    if members_with_data - len(members.unreachable) < members.quorum:
+    reachable_with_data = members_with_data - len(members.unreachable)
+    if reachable_with_data < members.quorum:
         todo += _restore_fixes(members, overview)
     return tuple(todo)
 

@@ -98,7 +98,7 @@ def _without_zeros(document: Mapping[str, Any], meaningful_zeros: tuple[str, ...
 def host_kubelet(common: Mapping[str, Any], files: KubeletFiles, address: str) -> HostKubelet:
     """Return how a host's running kubelet differs from the cluster's, whose `kubelet_fields` are `common`.
 
-    Raises InvalidInput if the settings cannot be parsed or kept, as if the kubelet keeps its data in another directory.
+    Raises InvalidInput if the settings cannot be parsed or kept, for example with another data directory.
     """
     try:
         config = yaml.safe_load(files.config)
@@ -108,12 +108,14 @@ def host_kubelet(common: Mapping[str, Any], files: KubeletFiles, address: str) -
     except (yaml.YAMLError, ValueError, RecursionError, OverflowError) as error:
         raise InvalidInput(f"cannot parse the kubelet's configuration or flags: {error}") from error
     _require_default_directories(flags, lasting_flags)
-    running = {"resolvConf": "/etc/resolv.conf", **kubelet_fields(_merge_drop_ins(config, drop_ins))}
+    running_fields = kubelet_fields(_merge_drop_ins(config, drop_ins))
+    running = {"resolvConf": "/etc/resolv.conf", **running_fields}  # the kubelet's default for an omitted resolvConf
 
     # The lasting flags are those that stay in force by themselves after the adoption, as --config-dir does. Their
     # values are also copied into fields, so that Kubefort knows them.
     overriding_flags = {flag: value for flag, value in lasting_flags.items() if flag not in _KUBEFORTS_FLAGS}
-    fields = combined(patch_between(common, running), kubelet.fields_of(overriding_flags))
+    differences = patch_between(common, running)
+    fields = combined(differences, kubelet.fields_of(overriding_flags))
     return HostKubelet(fields, _flags_to_carry_over(flags, lasting_flags, address))
 
 

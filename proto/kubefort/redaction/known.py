@@ -121,6 +121,7 @@ class KnownValues:
             hides_parts = parts and _is_token(secret)
             for form in encodings(secret):
                 self._add(form)
+                # Go prints bytes as numbers with spaces between them. Such a form is hidden only as a whole.
                 if hides_parts and " " not in form:
                     for block in _random_blocks(form):
                         self._add(block)

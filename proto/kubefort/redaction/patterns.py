@@ -118,12 +118,14 @@ def _passwords_before_hosts(text: str) -> Iterator[Span]:
         at_signs = [match.start() for match in _BEFORE_HOST.finditer(text, word.start(), word.end())]
         if not at_signs:
             continue
-        end = at_signs[-1]
-        for match in _AFTER_USER.finditer(text, word.start(), end):
-            if match["colon"]:
-                if match.end() < end:
-                    yield match.end(), end
-                break
+        password_end = at_signs[-1]
+        for match in _AFTER_USER.finditer(text, word.start(), password_end):
+            if not match["colon"]:
+                continue  # the match is a URL's scheme, port or path, whose colons start no password
+            password_start = match.end()
+            if password_start < password_end:
+                yield password_start, password_end
+            break
 
 
 def _is_random(text: str) -> bool:

@@ -186,12 +186,15 @@ def _in_private_text(text: str) -> Iterator[bytes]:
     words = re.findall(r"""[^\s,=:@"'{}\[\]]{8,}""", text)
     phrases = []
     for line in map(str.strip, text.splitlines()):
+        # A phrase is the value of a `key: value` line, or else the whole line.
         _, _, yaml_value = line.partition(": ")
         phrase = yaml_value or line
         if 12 <= len(phrase) <= 200:
             phrases.append(phrase.strip("\"'"))
     for candidate in words + phrases:
-        if not is_words(candidate.removeprefix("- ")) and not _ORDINARY.fullmatch(candidate):
+        without_list_marker = candidate.removeprefix("- ")
+        is_ordinary_text = is_words(without_list_marker) or _ORDINARY.fullmatch(candidate)
+        if not is_ordinary_text:
             yield candidate.encode()
 
 

@@ -120,6 +120,7 @@ class Supervisor:
             if was_running:
                 await asyncio.wait({task}, timeout=2.0)
         if task.cancelled():
+            # After a missed deadline, `_record_failure` has put the text of the timeout into `failing`.
             raise KubefortError(self.failing.get(watcher.name, "the check was cancelled"))
         task.result()  # raises the error of the check, if any
 

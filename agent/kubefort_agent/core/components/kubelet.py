@@ -128,10 +128,12 @@ def api_server(context: Context) -> str:
     if not spec.is_control_plane:
         return node_api(spec.cluster, endpoint(spec.cluster, spec.node, spec.peers))
     if spec.etcd is not None:
-        can_use_own_server = spec.etcd.initial_cluster_state == "new"  # it founds the cluster, so there is no other
+        # A host that founds the cluster has no other API server to use.
+        can_use_own_server = spec.etcd.initial_cluster_state == "new"
     else:
         can_use_own_server = spec.serves_api
-    if can_use_own_server or spec.reaches("node"):
+    has_joined = spec.reaches("node")
+    if can_use_own_server or has_joined:
         return local_api(spec.node)
     return f"https://{endpoint(spec.cluster, spec.node, spec.peers)}"
 

@@ -219,15 +219,19 @@ class CoordinatorLink:
                 return  # the whole fleet may have lost this stream, and must not try the next address at once
 
     async def _addresses_to_try(self) -> list[str]:
-        """Return the addresses in order: the replicas, the last that answered, the configured ones, the fallbacks."""
+        """Return the addresses in order: the replicas, the last that answered, the configured ones, the fallbacks.
+
+        The fallbacks are the control-plane hosts and, once the coordinator is lost, the address that it has announced.
+        """
         last_address = self.state.last_address
         candidates = [last_address, *self._coordinators.configured()]
         is_coordinator_lost = self.state.seconds_since_contact() > TIMEOUT
         # A restarted agent has forgotten which host answered last, and the coordinator may have moved there.
-        if last_address is None or is_coordinator_lost:
+        may_have_moved = last_address is None or is_coordinator_lost
+        if may_have_moved:
             candidates += self._coordinators.control_planes()
         elif self._replicas_target() is not None:
-            candidates = []  # the target of the replicas is enough
+            candidates = []  # the target of the replicas, which is added below, is enough
         if is_coordinator_lost:
             candidates += await self._look_up_announced_addresses()
         candidates.insert(0, self._replicas_target())

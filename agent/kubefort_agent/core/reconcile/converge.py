@@ -241,7 +241,8 @@ async def remove_unwanted(host: Host, wanted: set[str], ledger: Ledger, *, late:
     """
     removed: list[str] = []
     for entry in ledger.newest_first():
-        if entry.key not in wanted and (late or not entry.late):
+        must_wait = entry.late and not late
+        if entry.key not in wanted and not must_wait:
             await _undo(host, entry, ledger)
             removed.append(entry.key)
     return removed
@@ -332,7 +333,7 @@ def _record_failure(outcome: Outcome, resource: Resource, error: Exception) -> N
         outcome.error = Pending(resource.key, reason, f"{resource.key}: {describe_error(error)}")
         outcome.timed_out = is_timeout(error)
         outcome.interrupted = isinstance(error, FetchInterrupted)
-    else:  # these two describe all errors of the pass
+    else:  # `error` stays the first one, but each of these flags holds only if it is true of every error
         outcome.timed_out = outcome.timed_out and is_timeout(error)
         outcome.interrupted = outcome.interrupted and isinstance(error, FetchInterrupted)
     outcome.failed.append(resource)

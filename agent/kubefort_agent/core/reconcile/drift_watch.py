@@ -61,14 +61,14 @@ class DriftWatcher:
                     self._keys_by_path[path].append(resource.key)
         if self._file_watch is not None:
             self._file_watch.expect(self._keys_by_path)
-            self._file_watch.read()
+            self._file_watch.read()  # calls `_file_changed` for the changes from before the pass
         self._in_pass = True
         self._changed_in_pass.clear()
 
     def end(self, applied: Collection[str], *, in_sync: bool) -> None:
         """Mark the end of a pass. If the host is not in sync, the next pass checks all resources anyway."""
         if self._file_watch is not None:
-            self._file_watch.read()
+            self._file_watch.read()  # adds the changes that are still queued to `_changed_in_pass`
             if applied:  # applying may have created a watched directory
                 self._file_watch.expect(self._keys_by_path)
         self._in_pass = False

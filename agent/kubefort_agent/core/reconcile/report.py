@@ -275,8 +275,9 @@ class StatusReporter:
         if outcome.error is not None:
             lines.append(outcome.error)
         lines += self._applying.values()
-        has_moved_on_from_comparing = outcome is self._comparing and bool(self._applying)
-        if not has_moved_on_from_comparing:
+        # The placeholder outcome has only the line "comparing the host", which is outdated once a resource is applied.
+        is_outdated_placeholder = outcome is self._comparing and bool(self._applying)
+        if not is_outdated_placeholder:
             lines += outcome.pending
         if len(lines) <= MAX_LINES:
             return tuple(lines)

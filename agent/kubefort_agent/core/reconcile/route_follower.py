@@ -61,6 +61,8 @@ class RouteFollower:
             _log.warning("cannot apply the pod routes", error=str(error))
             self._recheck()
             return False
-        if routes is not None and (is_first_table or not can_apply_now):
+        # `follow` may apply only the difference between two tables, so the first table needs a full comparison.
+        needs_pass = is_first_table or not can_apply_now
+        if routes is not None and needs_pass:
             self._recheck()
         return True

@@ -59,7 +59,7 @@ class ContainerdConfig(Resource):
                 f"containerd's socket or registry directory has changed (now {socket} and {certs_directory})",
                 "the agent applies the change automatically",
             )
-        if not plan.changed and host.path(RESTART_DUE).exists():
+        if not plan.changed and host.path(RESTART_DUE).exists():  # the files are right, but the restart is still due
             return (f"{UNIT}: was started with an older configuration",)
         lines = list(plan.differences)
         lines += [f"{path}: other users can access it" for path in plan.edits.exposed()]

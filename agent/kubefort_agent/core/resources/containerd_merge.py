@@ -241,9 +241,14 @@ def _enable_synced_pulls(config: LoadedContainerdConfig, *, verifies_images: boo
     # From 2.1, pulls go through the transfer service, which cannot sync, so SYNC_PULLS turns that service off.
     # Keep the service if the owner has chosen it, or has image verifiers, which only it runs.
     uses_transfer_service = config.release >= (2, 1) and not config.value(LOCAL_PULLS)
-    if uses_transfer_service and (verifies_images or _is_set_by_hand(config, LOCAL_PULLS)):
+    if uses_transfer_service and (verifies_images or _owner_chose_transfer_service(config)):
         return
     _set_cri_key(config, SYNC_PULLS, value=True)
+
+
+def _owner_chose_transfer_service(config: LoadedContainerdConfig) -> bool:
+    """Return whether the owner has set LOCAL_PULLS to false, which selects the transfer service."""
+    return not config.value(LOCAL_PULLS) and _is_set_by_hand(config, LOCAL_PULLS)
 
 
 def _is_set_by_hand(config: LoadedContainerdConfig, setting: Key) -> bool:

@@ -38,7 +38,7 @@ class EtcdData(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         if host.check_cache.get(_WAS_RESET_KEY):
             return ()
-        # A committed WAL stays committed, so each WAL file is read only until it is found to be committed.
+        # A committed WAL stays committed. The cache has the inode of such a file, so that it is not read again.
         wal_inode = _inode(host.path(FIRST_WAL))
         if self.key in host.check_cache and host.check_cache[self.key] == wal_inode:
             return ()

@@ -54,9 +54,10 @@ class Image(Resource):
             imported_digest = read_record(host, self._record)
             if imported_digest is not None and imported_digest != self.artifact.sha256:
                 return (f"image {self.artifact.ref}: was imported from another archive",)
-        changes = host.containerd.change_token(host.root)
-        interval_s = _RECHECK_INTERVAL_S if changes else _POLL_INTERVAL_S
-        token = (changes, time.monotonic() // interval_s)
+        database_token = host.containerd.change_token(host.root)
+        interval_s = _RECHECK_INTERVAL_S if database_token else _POLL_INTERVAL_S
+        interval_number = time.monotonic() // interval_s
+        token = (database_token, interval_number)  # the cached result is used until either changes
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:

@@ -53,6 +53,7 @@ class KubeletSettings(Resource):
         pid, arguments = overrides.kubelet_process(host.root)
         if not pid:
             return
+        # What the owner had overridden before an adoption is accepted without verification.
         is_first_after_adoption = not read_record(host, _RECORD) and self.adopted
         if not is_first_after_adoption:
             problem_by_setting = overrides.kubelet(host.root, arguments, self.fields, self.flags)

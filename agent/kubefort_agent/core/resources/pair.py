@@ -64,7 +64,8 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
         certificate = (await host.source.sign(wanted.name, csr)).encode()
     except Unavailable as error:
         ca_key_file = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
-        if not ca_key_file.exists() or await _can_wait_for_coordinator(host, cached_pem, ca, wanted):
+        can_sign_locally = ca_key_file.exists()
+        if not can_sign_locally or await _can_wait_for_coordinator(host, cached_pem, ca, wanted):
             if not pending_csr_file.exists():
                 _write_to_cache(host, pending_csr_file, encode((key, csr)))
             raise

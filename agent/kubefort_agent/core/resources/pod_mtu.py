@@ -99,8 +99,10 @@ class CniConfig(Resource):
         if fitting_mtu <= current_mtu:
             host.routes.mtu_needed_at = time.monotonic()
             return fitting_mtu
-        has_fitted_for_s = time.monotonic() - host.routes.mtu_needed_at
-        return current_mtu if has_fitted_for_s < RAISE_AFTER_S else fitting_mtu
+        larger_mtu_has_fitted_for_s = time.monotonic() - host.routes.mtu_needed_at
+        if larger_mtu_has_fitted_for_s < RAISE_AFTER_S:
+            return current_mtu
+        return fitting_mtu
 
     def _route_mtus(self, host: Host) -> list[int]:
         """Return the MTUs of the default routes of the pods' IP families, and of the way to the other hosts."""

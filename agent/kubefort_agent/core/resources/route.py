@@ -122,7 +122,8 @@ class PodRoutes(Resource):
                 routes, invalid = self._pack_routes({cidr: wanted.get(cidr) for cidr in changed})
                 new_gateways = set(routes.values()) - {_NO_GATEWAY}
                 reach = Reach.find(host.routes, self._packed_addresses, new_gateways)
-                if reach.direct.keys() == new_gateways:
+                new_hosts_are_neighbors = reach.direct.keys() == new_gateways
+                if new_hosts_are_neighbors:
                     await _apply_changes(host, _RouteChanges(direct=routes, invalid=invalid))
                     return
             await self._apply(host, probe_only_new=True)
@@ -165,7 +166,7 @@ class PodRoutes(Resource):
                 continue
             if is_within(destination, subnets):
                 packed[destination] = gateway
-            elif via:
+            elif via:  # the removal of such a route is ignored
                 invalid.append(f"route {cidr} is outside the pod subnets {', '.join(self.subnets)}")
         return packed, invalid
 
@@ -179,6 +180,7 @@ class PodRoutes(Resource):
         gateways = set(wanted.values())
         reach = Reach.find(host.routes, self._packed_addresses, gateways)
         tunnel_index = tunnel.index()
+        # Until the coordinator has sent its route table, only the few peers in the spec are known.
         has_table = host.route_file.table is not None
         if has_table:
             host.neighbors.keep(gateways)  # forget the hosts that have left
@@ -197,7 +199,7 @@ class PodRoutes(Resource):
 
         direct = {destination: via for destination, via in wanted.items() if destination not in remote.next_hops}
         changes = _RouteChanges(direct=direct, invalid=invalid, tunnel=remote.tunnel, has_table=has_table)
-        if self.use == "send":
+        if self.use == "send":  # otherwise the remote pods get no route, because the network's routers know them
             changes.tunneled = remote.next_hops
         self._subtract_kernel_routes(changes, kernel_routes, tunnel_index)
         if tunnel_index and not has_table:

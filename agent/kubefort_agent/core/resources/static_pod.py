@@ -114,13 +114,15 @@ class StaticPod(Resource):
         manifest = self._stamped_manifest(host)
         kubeadm_manifest = self._kubeadm_manifest(host)
         if kubeadm_manifest and _are_equivalent(kubeadm_manifest, manifest):
-            record_start(host, self.path.name, self._adoption_digest(host))
+            record_start(host, self.path.name, self._adoption_digest(host))  # marks kubeadm's manifest as kept
             return
         if static_pod_control.is_blocked(host, self.name, self.data) and host.path(self.path).read_bytes() == manifest:
+            # The manifest is right, but kubelet starts the pod only after a restart.
             await host.systemd.restart("kubelet.service")
             return
         digest = hashlib.sha256(manifest).hexdigest()
-        if started_with(host, self.path.name) != digest:
+        is_new_manifest = started_with(host, self.path.name) != digest
+        if is_new_manifest:
             await self.stop(host)
             record_start(host, self.path.name, digest)
         files.write(host.path(self.path), manifest, 0o600)

@@ -108,14 +108,15 @@ class RemoveContainerdUnit(UndoStep, frozen=True):
         keeps_running = host_has_containerd and self.running
         if keeps_running:
             files.write(host.path(RESTART_DUE), b"")
-        if host.path(self.original.path).is_file():
+        unit_file = host.path(self.original.path)  # `original.run` below restores or removes it
+        if unit_file.is_file():
             if not keeps_running:
                 await containerd_data.mark_namespaces(host)
                 await host.systemd.stop(name)
             await host.systemd.disable(name)
         await self.original.run(host)
         await host.systemd.reload()
-        if not installations.has_unit_file(name, host.root):
+        if not installations.has_unit_file(name, host.root):  # the host has no unit of its own to take over
             await host.systemd.stop(name)
         elif self.enabled:
             await host.systemd.enable(name)
@@ -217,10 +218,11 @@ class RemoveImage(UndoStep, frozen=True):
         try:
             await host.containerd.remove_image(self.ref)
         except CommandFailed as error:
-            is_bundled = "containerd" not in installations.installed(host.root).own
+            host_has_own_containerd = "containerd" in installations.installed(host.root).own
             if error.code == _COMMAND_NOT_FOUND:  # containerd was uninstalled, along with its images
                 return
-            if is_bundled and (await host.systemd.show(UNIT)).active != "active":  # it may never have started
+            # The bundle's containerd may never have started.
+            if not host_has_own_containerd and (await host.systemd.show(UNIT)).active != "active":
                 return
             raise
 

@@ -70,7 +70,7 @@ class ComponentProber:
         had_open_connection = probe.url in self._connections
         result = self._attempt(probe)
         if isinstance(result, TimeoutError):
-            if not self._grace.has_failed(probe.component):
+            if not self._grace.has_failed(probe.component):  # one that already counts as failed gets no second wait
                 result = self._attempt(probe)
         elif isinstance(result, Exception) and had_open_connection:
             result = self._attempt(probe)  # the server may just have closed the idle connection

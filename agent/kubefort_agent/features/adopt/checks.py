@@ -60,7 +60,8 @@ def _before_adoption(checker: Checker) -> Checker:
 
     @functools.wraps(checker)
     async def check(host: Host, spec: NodeSpec) -> Iterable[Check]:
-        awaits_adoption = spec.adopted and (spec.stage == "enrolled" or spec.paused_until > time.time())
+        is_only_observed = spec.stage == "enrolled" or spec.paused_until > time.time()
+        awaits_adoption = spec.adopted and is_only_observed
         if not awaits_adoption:
             return ()
         if started_with(host, kubelet.UNIT):  # the agent has already started the kubelet with Kubefort's unit

@@ -123,8 +123,8 @@ def _parse_session(head: str, body: str) -> Session:
     name = re.match(r"\w+", head, re.ASCII)
     peer = fields.get("Neighbor address", "").partition("%")[0]
     state = fields.get("BGP state", "")
-    peer_as = _numbers(r"Neighbor AS: +(\d+)", body)
-    if not name or not is_address(peer) or state not in _STATES or not peer_as:
+    peer_as_matches = _numbers(r"Neighbor AS: +(\d+)", body)
+    if not name or not is_address(peer) or state not in _STATES or not peer_as_matches:
         raise Unreadable("a session with its state, address and AS", f"{head} {body}")
     export_counters = _numbers(r"Export (?:updates|withdraws): .* (\d+)$", body)
     # Without these counters, changes of the routes would go unnoticed.
@@ -141,7 +141,7 @@ def _parse_session(head: str, body: str) -> Session:
         peer=peer,
         phase=phase,
         local_as=sum(_numbers(r"Local AS: +(\d+)", body)),
-        peer_as=sum(peer_as),
+        peer_as=sum(peer_as_matches),
         failure=_ERRORS.get(error, BgpFailure.OTHER) if error else None,
         error=error,
         exported=sum(_numbers(r"Routes: .* (\d+) exported", body)),

@@ -134,12 +134,13 @@ class _Session:
         if seen.phase == "connecting":
             # BIRD keeps its last error while the next attempt hangs. If that error says that the peer has gone, it
             # stays the cause for MEMORY_S. Any other error is out of date: no cause is known until SILENT_S has passed.
-            is_silence_explained = seen.failure in _PEER_GONE
-            if seconds_in_phase >= (MEMORY_S if is_silence_explained else SILENT_S):
+            error_says_peer_gone = seen.failure in _PEER_GONE
+            report_no_answer_after_s = MEMORY_S if error_says_peer_gone else SILENT_S
+            if seconds_in_phase >= report_no_answer_after_s:
                 # A router drops a segment with a wrong or missing MD5 signature as silently as a firewall does.
                 password = "a password" if self._peer.password_file else "no password"
                 return Cause(BgpFailure.NO_ANSWER, f"connections time out, and the host has {password}")
-            if not is_silence_explained:
+            if not error_says_peer_gone:
                 return None
         if seen.failure is not None:
             return Cause(seen.failure, _EVIDENCE.get(seen.failure, f'BIRD reports "{seen.error}"'))
@@ -235,7 +236,8 @@ class BgpWatcher(HostWatcher):
 
         prefixes: dict[Preference, list[str]] = {preference: [] for preference in Preference}
         # The virtual IP comes first, because a status that is too large loses the ends of its lists.
-        for prefix in sorted(self._routes, key=lambda prefix: prefix != vip_route):
+        vip_first = sorted(self._routes, key=lambda prefix: prefix != vip_route)
+        for prefix in vip_first:
             prefixes[self._routes[prefix]].append(prefix)
         return BgpStatus(
             sessions,

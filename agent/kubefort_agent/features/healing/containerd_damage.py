@@ -177,23 +177,23 @@ def _spans_file_systems(host: Host, store: ContainerdStore) -> bool:
 
 def other_users(host: Host, store: ContainerdStore) -> set[str]:
     """Return the namespaces in which someone other than Kubernetes and Kubefort's Docker containers keeps anything."""
-    # `users` count in any case. `container_users` may only have run containers, as Docker does for Kubefort.
+    # A namespace without blobs or snapshots may only have run containers, as Docker does for Kubefort.
     try:
         namespaces = _namespaces_with_data(store)
     except bolt.Damaged:
-        users = set(files.visible(host.path(USERS)))
-        container_users = set(files.visible(host.path(store.home / TASKS)))
+        certain_users = set(files.visible(host.path(USERS)))  # as `remember_users` recorded them before the damage
+        possible_users = set(files.visible(host.path(store.home / TASKS)))
     else:
-        users = {name for name in namespaces if bolt.at(store.records, name, "content", "blob")}
-        container_users = namespaces - users
+        certain_users = {name for name in namespaces if bolt.at(store.records, name, "content", "blob")}
+        possible_users = namespaces - certain_users
         if _has_manual_containers(store):
-            users.add(_BY_HAND)
+            certain_users.add(_BY_HAND)
     # The snapshotter has a database of its own, which may still be valid. Its keys start with "NAMESPACE/".
     with contextlib.suppress(KubefortError):
-        users |= {key.partition("/")[0] for key in store.numbered}
-    if DOCKER_NAMESPACE in container_users and not docker_damage.other_users(host):
-        container_users.remove(DOCKER_NAMESPACE)
-    return (users | container_users) - {NAMESPACE}
+        certain_users |= {key.partition("/")[0] for key in store.numbered}
+    if DOCKER_NAMESPACE in possible_users and not docker_damage.other_users(host):  # only Kubefort uses Docker
+        possible_users.remove(DOCKER_NAMESPACE)
+    return (certain_users | possible_users) - {NAMESPACE}
 
 
 def _has_manual_containers(store: ContainerdStore) -> bool:

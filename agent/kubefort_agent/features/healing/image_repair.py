@@ -122,8 +122,9 @@ class ImageRepair:
         severity: Severity = "error" if image in archives else "warning"
         evidence = f"image {name_of(store, image)} is damaged ({quoted('its content', damage.problem[:200])})"
         layer = damage.layer
+        lacks_valid_blob = layer is None
         try:
-            if layer is None:  # a blob must be fetched first; a layer may then turn out to be damaged too
+            if lacks_valid_blob:  # fetch it first; a layer may then turn out to be damaged too
                 await self._fetch(store, image, archives, evidence)
                 store = await self._reread()
                 layer = await self._damaged_layer_after_fetch(store, image)
@@ -187,7 +188,8 @@ class ImageRepair:
             blob = self._host.path(store.blob(digest))
             has_valid_blob = await asyncio.to_thread(_is_valid, blob, digest)
             # With discard_unpacked_layers, containerd removes the blob of a layer that it has unpacked.
-            if not has_valid_blob and (blob.exists() or snapshot is None):
+            was_discarded = not has_valid_blob and not blob.exists() and snapshot is not None
+            if not has_valid_blob and not was_discarded:
                 return _ImageDamage(f"blob {digest} is missing or invalid")
             if snapshot is None:  # containerd unpacks it for the next container
                 continue
@@ -201,6 +203,7 @@ class ImageRepair:
             else:
                 problem = await self._sign_of_lost_data(snapshot, certainly=False)
             if problem and await self._still_exists(key, snapshot):
+                # Without a valid blob, name no layer: the blob must be fetched before it can be unpacked.
                 return _ImageDamage(problem, layer=key if has_valid_blob else None)
         if has_uncompared_layer and not after_repair:
             raise NotChecked("a layer cannot be compared with its archive")

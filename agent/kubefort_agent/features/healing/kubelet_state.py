@@ -94,7 +94,8 @@ class KubeletWatcher(HostWatcher):
             if not suspect.torn:
                 # A file that looks intact may be newer than the error, so a second run must reject the same content.
                 first_run_id = self._rejected_by.setdefault(suspect, run.id)
-                if first_run_id == run.id:
+                is_first_rejection = first_run_id == run.id
+                if is_first_rejection:
                     continue
             await self._move_aside(suspect)
 

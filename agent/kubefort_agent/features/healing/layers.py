@@ -75,6 +75,7 @@ class Comparer:
             verdict, signature = await self._child.ask(request)
         except TimedOut:
             verdict = None
+        # The verdict is None if no comparison was possible, _INTACT, or else the text of the first difference.
         if verdict is None:
             self._unsupported.add(key)
             return LayerComparison(is_conclusive=False)
@@ -246,7 +247,8 @@ def _has_lost_data(directory: str, recorded_bytes: int, *, certainly: bool) -> b
         bytes_by_inode[status.st_ino] = status.st_blocks * _STAT_BLOCK_BYTES
         is_executable = stat.S_ISREG(status.st_mode) and status.st_mode & _ANY_EXECUTE_BIT
         if is_executable and _is_all_zeros(path):
-            if status.st_size > 0 and not certainly:
+            is_full_of_zeros = status.st_size > 0  # otherwise it is empty
+            if is_full_of_zeros and not certainly:
                 return True
             has_blank_executable = True
     if not has_blank_executable:

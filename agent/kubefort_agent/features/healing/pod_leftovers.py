@@ -64,6 +64,7 @@ class LeftoverWatcher(HostWatcher):
         network = pod_networks.network(self._host)
         volume_records = set(self._volume_records())
         network_files = self._network_files(network) if network else set()
+        # A Leftover includes its file's fingerprint, so a file that has changed counts as newly seen.
         self._first_seen = {
             leftover: self._first_seen.get(leftover, now) for leftover in volume_records | network_files
         }
@@ -88,6 +89,7 @@ class LeftoverWatcher(HostWatcher):
             return
         # If host-local holds its lock, the next check tries again.
         with contextlib.suppress(BlockingIOError), pod_networks.lock(host.path(leases)):
+            # Skip the files that have changed since they were found.
             paths = [
                 leftover.path for leftover in leaked if fingerprint(host.path(leftover.path)) == leftover.fingerprint
             ]
@@ -126,7 +128,8 @@ class LeftoverWatcher(HostWatcher):
         starting_sandboxes = {leftover.sandbox for leftover in self._first_seen if is_used_lease(leftover)}
 
         def is_leaked(leftover: Leftover) -> bool:
-            if leftover.path.parent == LEASES / network:
+            is_lease = leftover.path.parent == LEASES / network
+            if is_lease:
                 return leftover.sandbox not in existing_containers and not is_used_lease(leftover)
             if leftover.sandbox in existing_containers:  # a torn file can keep containerd from removing the sandbox
                 return leftover.torn and leftover.sandbox not in running_containers

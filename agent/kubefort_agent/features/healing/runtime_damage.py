@@ -82,7 +82,7 @@ class DockerWatcher(HostWatcher):
         state = docker_state(spec.running)
         if not state.containers:
             return ()
-        damage = await state.damage(host)
+        damage = await state.damage(host)  # also records the result that `all_run` returns
         if state.all_run(host):
             for moved_state in rebuildable.tried(host, docker.home(host)):
                 await moved_state.recovered(host)
@@ -169,7 +169,7 @@ class ContainerdWatcher(HostWatcher):
         unhandled_symptoms = self._first_seen.keys() - self._handled
         has_work_left = self._unknown_containers or self._queue or self._unscanned or unhandled_symptoms
         if not has_work_left:
-            self._idle_token = store.token
+            self._idle_token = store.token  # lets `check` skip its work until containerd's data changes
 
     def _check_unknown_containers(self, store: ContainerdStore) -> tuple[Check, ...]:
         """Return a finding if containers run that containerd has had no record of at two checks in a row."""
@@ -297,7 +297,7 @@ class ContainerdWatcher(HostWatcher):
         for containers in _containers_by_pod(store):
             newest = containers[-1]
             running_kinds = {container.kind for container in containers if container.id in running}
-            has_ended = newest.kind == "container" and newest.id not in running
+            has_ended = newest.kind == "container" and newest.id not in running  # the other kind is "sandbox"
             has_failed = has_ended and cri.has_failed(self._host.root, newest.id)
             ended_in_running_pod = has_ended and bool(running_kinds)
             if (has_failed or ended_in_running_pod) and newest.image in store.images:

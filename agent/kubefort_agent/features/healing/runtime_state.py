@@ -103,7 +103,7 @@ class DockerState(Resource):
         token = docker.change_token(host.root)
         if token is not None and self.all_run(host):
             return None
-        host.check_cache.pop(self.key, None)
+        host.check_cache.pop(self.key, None)  # makes `all_run` false
         with contextlib.suppress(KubefortError, OSError):  # what cannot be read is not known to be damaged
             if not await docker.is_up():
                 return await docker_damage.inspect(host)

@@ -62,7 +62,8 @@ class Connectivity:
         if request.trace:
             rule = await _find_rule_blocking_kubelet(spec.node.address, request)
             return ConnectivityAnswer(cause=rule, busy=self._grace.is_busy())
-        if not request.pod:
+        asks_for_free_port = not request.pod
+        if asks_for_free_port:
             return ConnectivityAnswer(port=_free_port() or 0, busy=self._grace.is_busy())
         pod = self._find_pod(request.pod)
         if pod is None:
@@ -91,7 +92,7 @@ class Connectivity:
         async with contextlib.AsyncExitStack() as stack:
             if should_explain:
                 trace = packet_loss.traced(pod_addresses, _destinations(pod, request))
-                dropping_rules = await stack.enter_async_context(trace)
+                dropping_rules = await stack.enter_async_context(trace)  # the trace adds to this list
             results = await asyncio.gather(
                 *(_try_target(spec, request, target, pod, open_in_pod) for target in request.targets)
             )

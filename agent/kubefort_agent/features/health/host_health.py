@@ -96,8 +96,9 @@ class HealthWatcher(HostWatcher):
             spec, self._probes(spec), failed_before, self._host.root, self._report.grace
         )
         tunnel_checks = await self._check_tunnel(spec)
-        self._record(spec, began, runtimes, (*tunnel_checks, *checks))
+        self._record(spec, began, runtimes, (*tunnel_checks, *checks))  # updates `_failed_checks`
 
+        # "Doubtful" means that pods may not work here, although no check proves it.
         is_doubtful = await host_checks.lacks_proxy(spec) or not await connectivity.pods_reach_dns(self._host, spec)
         had_problem = bool(failed_before) or self._doubtful_since is not None
         has_problem = bool(self._failed_checks) or is_doubtful

@@ -107,8 +107,10 @@ def _assumed_prefix_length(
     local_destination = local.packed + bytes((local.max_prefixlen,))
     for route in kernel_routes:
         is_local_subnet = not route.gateway and is_within(local_destination, (route.destination,))
-        if is_local_subnet and route.destination[-1] < local.max_prefixlen:
-            prefix_length = max(prefix_length, route.destination[-1])
+        route_prefix_length = route.destination[-1]
+        is_host_route = route_prefix_length >= local.max_prefixlen
+        if is_local_subnet and not is_host_route:
+            prefix_length = max(prefix_length, route_prefix_length)
     return prefix_length
 
 

@@ -102,7 +102,7 @@ def _fsync_latency(directory: Path, writes: int = 50) -> float:
     with tempfile.TemporaryFile(dir=directory) as file:
         deadline = time.monotonic() + 2.0
         for _ in range(writes):
-            file.write(b"\0" * 2300)
+            file.write(b"\0" * 2300)  # the size that etcd's disk benchmark with fio uses for a WAL write
             file.flush()
             before = time.monotonic()
             os.fdatasync(file.fileno())

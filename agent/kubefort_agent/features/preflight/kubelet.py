@@ -134,7 +134,8 @@ async def serving_certificate(host: Host, spec: NodeSpec) -> list[Check]:
         hint = "set the host's address in cluster.yaml instead, or set kubeletServingCertificates: signed"
         return [Check("KubeletCertificate", "warning", message, hint)]
     serving = certificate(KUBELET_SERVING, spec.cluster, spec.node, spec.peers)
-    if serving is None or serving.ip_addresses or spec.cluster.kubelet_serving_certificates != "verified":
+    lacks_address = serving is not None and not serving.ip_addresses
+    if not lacks_address or spec.cluster.kubelet_serving_certificates != "verified":
         return []
     message = f"{spec.node.address} is also an address of the API, so a worker gets no certificate for it; {_NO_LOGS}"
     hint = "remove the address from certSans and endpoint, or set kubeletServingCertificates: signed"

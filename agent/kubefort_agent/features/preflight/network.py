@@ -48,8 +48,9 @@ def _report_overlap(spec: NodeSpec, kind: str, subnet: _Network, route: _Network
     # A subnet that is cut out of a wider route through a gateway leaves the host's own network reachable.
     is_cut_out = not is_direct and route.prefixlen < subnet.prefixlen
     members = [ipaddress.ip_address(node.address) for node in spec.peers]
-    cluster_has_it_already = any(member in route or member in subnet for member in members)
-    if is_cut_out or cluster_has_it_already:
+    # If another host has an address in either network, the overlap is not new to the cluster.
+    includes_other_host = any(member in route or member in subnet for member in members)
+    if is_cut_out or includes_other_host:
         hint = f"make sure that no {kind} gets the address of a machine that this host must reach"
         return Check("SubnetOverlap", "warning", message, hint)
     hint = f"choose another {kind} subnet in cluster.yaml; `ip -{route.version} route` lists the routes"

@@ -119,7 +119,8 @@ async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
     message = "AppArmor is enabled, but apparmor_parser is not installed"
     version = numbers(planned_facts(spec, await facts.gather(host.root)).containerd_version)
     # Before the download, it is unknown whether the bundle's containerd replaces the host's.
-    if spec.artifacts and version and version < TOLERATES_MISSING_PARSER:
+    is_bundle_known = bool(spec.artifacts)
+    if is_bundle_known and version and version < TOLERATES_MISSING_PARSER:
         return [Check("AppArmor", "error", f"{message}; this containerd cannot start containers without it", hint)]
     return [Check("AppArmor", "warning", f"{message}; pods will run without an AppArmor profile", hint)]
 
@@ -159,7 +160,8 @@ async def selinux(host: Host, spec: NodeSpec) -> list[Check]:
         return []
     message = "SELinux is enabled, but its policy has no rules for containerd and containers"
     hint = install_command(host, "container-selinux", debian="selinux-policy-default")
-    return [Check("SELinux", "error" if enforce.read_text().startswith("1") else "warning", message, hint)]
+    is_enforcing = enforce.read_text().startswith("1")
+    return [Check("SELinux", "error" if is_enforcing else "warning", message, hint)]
 
 
 CHECKS = {

@@ -33,7 +33,7 @@ async def read_status(spec: NodeSpec, root: Path) -> ServiceAddressStatus | None
         status = msgspec.convert(document, ServicesStatus)
     except msgspec.ValidationError:
         return None
-    if not document:
+    if not document:  # kubefort-vip is not running, or its reply is unusable
         return None
     # An invalid address would make the coordinator refuse the whole NodeStatus. Those in the spec are valid.
     listed = {*status.held, *status.draining, *status.unable, *status.silent_peers}

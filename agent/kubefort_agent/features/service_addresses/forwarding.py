@@ -70,7 +70,8 @@ async def programmed(mode: str, addresses: Collection[str]) -> set[str]:
     missing = set(addresses)
     for ipv6 in (False, True):
         for argv in listings(mode, ipv6=ipv6):
-            if not any((":" in address) == ipv6 for address in missing):
+            is_any_missing_in_family = any((":" in address) == ipv6 for address in missing)
+            if not is_any_missing_in_family:
                 break
             # The command also fails if kube-proxy has not created the chain, which only means that there are no rules.
             output = await run(*argv, check=False)
@@ -167,7 +168,7 @@ class ForwardingWatcher(HostWatcher):
         previous = vip_services.load_forwarding(self._path)
         await self._list_rules_if_due(proxy_mode(spec.cluster))
         # Until the rules have been listed, assume that they are as they were.
-        with_rules = previous.ready | previous.unsure if self._programmed is None else self._programmed
+        with_rules = (previous.ready | previous.unsure) if self._programmed is None else self._programmed
         health_ports = {address: port for address, port in self._health_ports.items() if address in with_rules}
         answers = await self._collect_answers(spec, {port for port in health_ports.values() if port is not None})
         current = _decide_forwarding(health_ports, answers, previous)
@@ -176,7 +177,7 @@ class ForwardingWatcher(HostWatcher):
             return
         if current != previous or not self._path.exists():
             files.write(self._path, msgspec.json.encode(current), 0o600)
-        elif time.monotonic() >= self._touch_due_at:
+        elif time.monotonic() >= self._touch_due_at:  # shows kubefort-vip that the answer is still current
             self._touch_due_at = time.monotonic() + spec.cluster.failover.reset_after_seconds / 10
             self._path.touch()
 
@@ -239,7 +240,8 @@ class ForwardingWatcher(HostWatcher):
             with_rules = await programmed(mode, self._health_ports)
             # A listing can fail while the rules are being replaced. Give up an address only after a second look.
             without_rules = self._health_ports.keys() - with_rules
-            if self._programmed and self._programmed & without_rules:
+            has_lost_rules = self._programmed is not None and not self._programmed.isdisjoint(without_rules)
+            if has_lost_rules:
                 await asyncio.sleep(INTERVAL_S)
                 with_rules |= await programmed(mode, self._health_ports)
             self._programmed = with_rules

@@ -101,7 +101,7 @@ def _choose_interface(
     An address in none of the host's subnets gets None, unless its pool names an interface: a host that answered for it
     in the wrong network would keep it from a host in the right one.
     """
-    pool = pool_of(settings, address) or settings
+    pool = pool_of(settings, address) or settings  # an address in no pool gets the top-level `interface`
     if pool.interface:
         return pool.interface
     if vrrp_interface in on_subnet:

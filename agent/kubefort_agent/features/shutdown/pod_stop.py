@@ -99,8 +99,8 @@ def pods_of(containers: Iterable[api_pb2.Container], orders: Mapping[str, StopOr
 
 
 def _build_pod(uid: str, cri_containers: Sequence[api_pb2.Container], order: StopOrder | None) -> RunningPod:
-    # Every container of a pod has the pod's labels and annotations.
     """Combine the containers of one pod. Without an `order`, a pod in kube-system counts as node-critical."""
+    # Every container of a pod has the pod's labels and annotations.
     labels = cri_containers[0].labels
     grace_period = cri_containers[0].annotations.get("io.kubernetes.pod.terminationGracePeriod", "")
     namespace = labels.get("io.kubernetes.pod.namespace", "")
@@ -145,6 +145,7 @@ def _decode_annotation(container: api_pb2.Container, name: str, expected_type: A
 async def stop(runtime: RuntimeServiceAsyncStub, pod: RunningPod, limit: float, host_address: str) -> bool:
     """Stop a pod within its grace period, and by `limit` (monotonic seconds). Return whether `limit` cut it short."""
     grace_end = time.monotonic() + pod.grace_s
+    # The main containers stop together, and then the sidecars one at a time.
     groups = [pod.containers]
     groups += [(sidecar,) for sidecar in pod.sidecars]
     was_cut_short = False
@@ -156,7 +157,7 @@ async def stop(runtime: RuntimeServiceAsyncStub, pod: RunningPod, limit: float, 
         for result in await asyncio.gather(*stops, return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
-            if result:
+            if result:  # `limit` has cut this container's stop short
                 was_cut_short = True
     return was_cut_short
 

@@ -37,8 +37,9 @@ class StopOrderWatcher(HostWatcher):
         tasks = self._host.containerd.tasks()
         if spec is None or not spec.reaches("node") or not tasks:
             return
-        # The token changes when a container starts or ends, and every RETRY_S.
-        token = (tasks, self._clock() // RETRY_S)
+        # Learn again only when a container starts or ends, and once in each period of RETRY_S.
+        retry_period = self._clock() // RETRY_S
+        token = (tasks, retry_period)
         if token == self._last_token:
             return
         with contextlib.suppress(Unavailable):  # the probes of containerd and of the API server report that

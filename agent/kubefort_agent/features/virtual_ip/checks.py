@@ -88,6 +88,7 @@ async def _check_vip(
         if _has_error(link_checks):
             return link_checks
         listen = functools.partial(_listen_for_conflicts, spec, vip, chosen, member_may_hold=member_may_hold)
+        # Once there was no conflict, listen again only if the settings or the interface change.
         conflicts = await host.cached_check(address, (vip, chosen.address), listen)
         return [*link_checks, *outside_subnets(host, vip), *conflicts]
     except KubefortError as error:
@@ -256,7 +257,7 @@ async def _listen_for_conflicts(
 def foreign_routers(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[Check]:
     """Report VRRP routers outside the cluster that use the cluster's VRID."""
     members = {peer.address for peer in spec.peers}
-    if members:
+    if members:  # the cluster is running, so its VRID stays
         hint = "change the VRID of that router (keepalived: virtual_router_id)"
     else:
         taken = {router.vrid for router in observed.speakers}

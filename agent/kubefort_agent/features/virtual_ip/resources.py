@@ -59,6 +59,7 @@ def interfaces(spec: NodeSpec, vip: VirtualIP, root: Path) -> VipInterfaces:
         if previous is not None:
             return previous
 
+    # The first argument of VipInterfaces carries the virtual IP. Without `vrrp`, it carries VRRP too.
     if vip.interface:
         if node_interfaces and vip.interface not in node_interfaces:
             return VipInterfaces(vip.interface, vrrp=node_interfaces[0])

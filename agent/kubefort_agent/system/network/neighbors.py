@@ -112,9 +112,12 @@ class Neighbors:
             sample = _sample(source, hosts)
             to_probe = set(sample)
             if not self._is_mostly_routed(sample):
-                # A host that leaves the sample, because others have joined, must not lose its tunnel.
+                # The majority would not give these hosts a tunnel. Keep probing those that are known to need one, even
+                # if they have left the sample because others have joined.
                 to_probe |= hosts & self._routed
             await self._probe_if_due(source, to_probe, only_new=only_new)
+
+            # The answers have updated `self._routed`, so the majority may have changed too.
             routed |= hosts & self._routed
             if self._is_mostly_routed(sample):
                 routed |= hosts - sample
@@ -125,7 +128,8 @@ class Neighbors:
         now = time.monotonic()
         due = hosts - self._probed_at.keys()
         if not only_new:
-            due |= {host for host in hosts - due if now - self._probed_at[host] >= INTERVAL_S}
+            probed_before = hosts & self._probed_at.keys()
+            due |= {host for host in probed_before if now - self._probed_at[host] >= INTERVAL_S}
         if not due:
             return
         answers = await asyncio.to_thread(probe, source, due, FIRST_WAIT_S if only_new else WAIT_S)

@@ -37,6 +37,7 @@ async def apply(source: str, moves: Moves, port: int, interface: str) -> None:
     family = "ip6" if ":" in source else "ip"
     dnat_rules = "".join(f"{family} daddr {old} tcp dport {port} dnat {family} to {new}\n" for old, new in moves)
     targets = ", ".join(dict.fromkeys(new for _, new in moves))
+    # Both chains run before the standard NAT priorities (-100 and 100). `is_applied` looks for the rule's comment.
     ruleset = f"""{_DELETE_TABLE}table {_TABLE} {{
     chain output {{
         type nat hook output priority -110;

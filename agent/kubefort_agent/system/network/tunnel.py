@@ -98,9 +98,10 @@ class Tunnel:
             await tunnel_filter.apply(self.local, self.hosts, self.subnets, snat=self.is_on_loopback)
             if link is None:
                 await self._create_device(netlink)
-            elif not self._has_source(link):
+            elif not self._has_source(link):  # the host's advertise address has changed
                 await netlink.link("del", index=link["index"])
                 await self._create_device(netlink)
+            # `link` is the device as it was before this call. `index()` looks up the current one.
             settings = self._link_settings()
             if link is None or any(link.get(name) != value for name, value in settings.items()):
                 await netlink.link("set", index=index(), **settings)

@@ -74,9 +74,10 @@ def read(path: Path) -> Bucket:
             file.seek(0)
             data = file.readall()
             file.seek(0)
-            # Every commit rewrites one of the meta pages.
+            # Every commit rewrites one of the meta pages. Read them again to detect a commit during the first read.
             meta_pages_now = file.read(_META_PAGES * mmap.PAGESIZE)
-            if not data.startswith(meta_pages_now):
+            changed_while_reading = not data.startswith(meta_pages_now)
+            if changed_while_reading:
                 continue
             try:
                 return _BoltTree(data).content() if data else {}

@@ -46,7 +46,7 @@ def full_reference(ref: str) -> str:
     A digest replaces the tag, as in the CRI plugin's lookup.
     """
     name, _, digest = ref.partition("@")
-    if "@" in ref and _has_tag(name):
+    if "@" in ref and _has_tag(name):  # REPOSITORY:TAG@DIGEST
         repository = name.rpartition(":")[0]
         ref = f"{repository}@{digest}"
     first_part = ref.partition("/")[0]
@@ -164,7 +164,7 @@ class Containerd:
         name = full_reference(ref)
         images_before = set(await self.images())
         if name in images_before:  # its layers are not known to be on disk, so remove it first
-            self._interrupted.add(name)
+            self._interrupted.add(name)  # the next line removes the images in this set
         await self._remove_interrupted()
         async with self._synced_in_steps():
             unpack_flags = await self._unpack_flags()

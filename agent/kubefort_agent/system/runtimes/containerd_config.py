@@ -101,6 +101,7 @@ class LoadedContainerdConfig:
         if self.release < (2, 0):
             plugin = CRI if self.version >= 2 else "cri"
             return ("plugins", plugin, *setting)
+        # A file that does not declare version 2 or later counts as having the version of the main file.
         main_file = self.documents[0]
         version = document.version if document.version >= 2 else main_file.version
         if version >= 3:
@@ -226,7 +227,9 @@ def bundle_blocker(root: Path) -> str | None:
         has_default_arguments = " ".join(arguments) in ("", f"--config {CONFIG}", f"--config={CONFIG}", f"-c {CONFIG}")
         if not is_drop_in and not has_default_arguments:
             return f"{source} starts containerd with arguments, which the bundle's unit would drop"
-    if _ENVIRONMENT.search(texts.get(_BUNDLED_UNIT_PATH, "")) and not has_bundled_unit(root):
+    # The host's own unit may be at the path that the bundle's unit would overwrite.
+    unit_to_overwrite = texts.get(_BUNDLED_UNIT_PATH, "")
+    if _ENVIRONMENT.search(unit_to_overwrite) and not has_bundled_unit(root):
         return f"{_BUNDLED_UNIT_PATH} sets environment variables, which the bundle's unit would drop"
     return None
 

@@ -87,7 +87,8 @@ class ServiceAnnouncer:
         routes: dict[str, Preference] = {}
         deadlines = [now + _REPAIR_S, self._hold_until]
         for address in self._wanted_routes:
-            if guarded or address in self.routes:
+            is_already_announced = address in self.routes
+            if guarded or is_already_announced:
                 routes[address] = self._current_preference(now, address)
                 deadlines.append(self._reduce_at.get(address, NEVER))
             else:

@@ -249,9 +249,10 @@ class Election:
     ) -> None:
         """Keep or release an address. `holder` is the best peer that also holds it, `standby` the best that could."""
         contested = holder is not None
-        loses_to_peer = contested and (stalled or not entry.present or self._is_outranked(entry, holder))
+        must_let_go = not entry.present
+        loses_to_peer = contested and (stalled or must_let_go or self._is_outranked(entry, holder))
         # A node that must let go waits for a standby to take the address first, if there is one.
-        leaves_without_successor = not entry.present and standby is None
+        leaves_without_successor = must_let_go and standby is None
         if loses_to_peer or leaves_without_successor:
             self._release(now, entry, decision)
             return
@@ -260,7 +261,8 @@ class Election:
             # A network split has healed, and both sides have connections. This node wins, and forwards the peer's.
             entry.former_holder = holder.node
             entry.drain_until = now + self.config.drain_s
-        other_holder_has_let_go = entry.contested and not contested
+        was_contested = entry.contested
+        other_holder_has_let_go = was_contested and not contested
         if other_holder_has_let_go:
             # Neighbours may have learned the other holder's MAC address last.
             decision.announce.append(entry)
@@ -298,6 +300,7 @@ class Election:
         forwarded: Mapping[bytes, bytes],
     ) -> None:
         """Take an address from a holder with a worse rank, once the rules that forward its connections are in place."""
+        # A lower rank is better.
         if entry.rank >= holder.rank:
             entry.former_holder = None
             return
@@ -307,7 +310,9 @@ class Election:
             return
         # This makes the caller install the rules, and decide again when they are in `forwarded`.
         entry.former_holder = holder.node
-        if forwarded.get(entry.address) == holder.node:
+        rules_are_in_place = forwarded.get(entry.address) == holder.node
+        if rules_are_in_place:
+            # Both nodes hold the address until the peer releases it. This node then announces it again.
             entry.contested = True
             self._take(now, entry, decision)
 

@@ -79,6 +79,7 @@ class ServiceGroup:
                     version=3, vrid=self._config.vrid, priority=priority, interval_ms=interval_ms, addresses=addresses
                 )
                 self._sign_and_send(sockets, advertisement, peer.address)
+            # `send` runs only once in each base interval, so make the next one due early, or it would miss its run.
             peer.send_at = now + (interval_ms - _EARLY_INTERVALS * base_interval_ms) / 1000
 
     def _sign_and_send(self, sockets: VrrpSockets, advertisement: Advertisement, receiver: bytes) -> None:

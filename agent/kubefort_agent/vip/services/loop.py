@@ -181,6 +181,7 @@ class Services:
         responders = self._responders.values() if now >= self._decide_at else ready_responders
         questions = self._read_frames(now, responders)
 
+        # The frames may have made a decision due. `_decide` also sends the advertisements.
         if now >= self._decide_at:
             self._decide(now, stalled=stalled)
         elif is_tick and self._sockets is not None:
@@ -221,7 +222,7 @@ class Services:
         entry = self._election.entries.get(address)
         if entry is None or not entry.held or self._responder_for(entry) is not responder:
             return
-        if entry.rank == UNABLE and frame.startswith(arp.probe(frame[arp.SOURCE_MAC], entry.address)):
+        if entry.rank == UNABLE and _is_probe(frame, entry.address):
             # This node cannot forward, and only a node that can sends probes, so let it have the address. The election
             # may not know that node, because the spec of a paused host may not list it as a peer.
             entry.present = False
@@ -401,7 +402,7 @@ class Services:
         if config != old:
             self._election.configure(config)
             self._group.configure(config, self._election.peers)
-            self._gateways = None
+            self._gateways = None  # makes `_update_rules` build the rules again
             self._open_at = IMMEDIATELY
 
     def _update_abilities(self, now: float) -> None:
@@ -576,6 +577,12 @@ class Services:
             rejected=self._group.rejected,
             warnings=tuple(warning for warning in warnings if warning is not None),
         )
+
+
+def _is_probe(frame: bytes, address: bytes) -> bool:
+    """Return whether a frame is the probe that another node sends before it takes the address."""
+    sender_mac = frame[arp.SOURCE_MAC]
+    return frame.startswith(arp.probe(sender_mac, address))
 
 
 def _addresses_of(entries: Iterable[AddressElection]) -> list[str]:

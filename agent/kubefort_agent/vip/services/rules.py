@@ -187,8 +187,9 @@ class NftRunner:
     def step(self, now: float) -> bool:
         """Reap nft, start it if other rules are wanted, and return whether `forwarded` changed."""
         self._reap_or_time_out(now)
-        if self._nft_pid is not None:
+        if self._nft_pid is not None:  # nft is still running
             return False
+        # The job that was started last has ended. It counts even if nft failed, so that addresses can still move.
         previously_forwarded = self.forwarded
         self.forwarded = self._started_job.forwarded
 

@@ -121,7 +121,8 @@ class Peer:
         if receiver_hash != self._local_hash:
             raise CodecError("wrong-receiver", "the advertisement was made for another node")
 
-        if acknowledged_version not in (self._acknowledged_version, self._local_version):
+        acknowledgement_changed = acknowledged_version != self._acknowledged_version
+        if acknowledgement_changed and acknowledged_version != self._local_version:
             # The peer now has an outdated version of this node's claims, or none, as after a restart.
             self.send_at = IMMEDIATELY
         self._acknowledged_version = acknowledged_version
@@ -143,6 +144,7 @@ class Peer:
 
         body = b"".join(self._incomplete_pages[number] for number in range(page_count))
         self.second_address = _decode_second_address(body[:IPV6_SIZE])
+        # After the second address, each claim is the identifier of an address followed by one byte.
         self.claims = {
             body[offset : offset + _IDENTIFIER_SIZE]: body[offset + _IDENTIFIER_SIZE]
             for offset in range(IPV6_SIZE, len(body), _CLAIM_SIZE)

@@ -47,18 +47,21 @@ async def setup(config: Path, directory: Path, name: str, group: str, *, dry_run
     try:
         if is_new:
             await _create_viewer(config, directory, name, dry_run=dry_run)
-        if dry_run:
-            # Unlike `connect`, a plain client renews no certificate.
-            async with Client(credentials.load(config if is_new else viewer_config)) as client:
-                if not is_new:
-                    name = await _viewer_name(client, viewer_config)
+        # A dry run uses a plain client, which renews no certificate, unlike `connect`.
+        if dry_run and is_new:
+            viewer_name = name
+            async with Client(credentials.load(config)) as client:
+                targets = await _scrape_targets(client)
+        elif dry_run:
+            async with Client(credentials.load(viewer_config)) as client:
+                viewer_name = await _viewer_name(client, viewer_config)
                 targets = await _scrape_targets(client)
         else:
-            name, targets = await _refresh_files(directory, gid)
+            viewer_name, targets = await _refresh_files(directory, gid)
     except OSError as error:
         hint = "run the command as root, or choose another directory"
         raise InvalidInput(f"cannot write to {directory}: {error.strerror}", hint) from error
-    return Setup(name, is_new, targets, scrape_config(directory))
+    return Setup(viewer_name, is_new, targets, scrape_config(directory))
 
 
 async def _refresh_files(directory: Path, gid: int | None) -> tuple[str, list[str]]:

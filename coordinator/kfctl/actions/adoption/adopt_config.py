@@ -114,6 +114,7 @@ def cluster_file(state: KubeadmState) -> Object:
     network = config["networking"]
     endpoint = state.endpoint
     pod_subnets, service_subnets = _effective_subnets(state)
+    # These are only the settings from which `_extra_sans` learns the SANs that Kubefort adds by itself.
     cluster = Cluster(
         config["kubernetesVersion"],
         domain=network["dnsDomain"],
@@ -424,9 +425,11 @@ def node_settings(config: Object, addons: Collection[str], kubelet_config: Objec
     if proxy is None:
         proxy_fields = dict(NO_PROXY)
     else:
-        # An empty clusterCIDR must be kept. It differs from the default even if there are no pod subnets.
+        # An empty clusterCIDR must be kept. Without pod subnets, the default is None, so that "" still differs from it.
         defaults = {**proxy_configuration(cluster, ""), "clusterCIDR": ",".join(pod_subnets) or None}
-        proxy_fields = _non_default_fields(defaults, {"clusterCIDR": "", **adopted.proxy_fields(proxy)})
+        # `adopted.proxy_fields` leaves out empty values, so an empty clusterCIDR is put back.
+        running_fields = {"clusterCIDR": "", **adopted.proxy_fields(proxy)}
+        proxy_fields = _non_default_fields(defaults, running_fields)
     settings: Object = {
         "kubelet": _non_default_fields(kubelet.kubeadm_defaults(cluster), adopted.kubelet_fields(kubelet_config)),
         "kubeletServingCertificates": "unmanaged",

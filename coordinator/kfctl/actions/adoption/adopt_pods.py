@@ -164,6 +164,7 @@ def _merge_hosts(name: str, configured: Settings, settings_by_host: Mapping[str,
         elif has_one_value and (is_on_all_hosts or key == _OPTIONAL_VOLUME):
             kept[key] = value
         else:
+            # The hosts disagree, so fall back to the value in kubeadm's configuration, if it has one.
             if key in configured:
                 kept[key] = configured[key]
             message = f"{name}: {setting} is not the same on all hosts; see the manifest on {', '.join(hosts)}"
@@ -242,19 +243,20 @@ def _settings_on_host(component: _ComponentOnHost, configured: Settings, pod: Ob
     """Return what differs from the defaults on one host. The pod wins if it and the configuration differ."""
     defaults = component.default_flags
     default_settings = {SettingKey("extraArgs", flag): value for flag, value in defaults.items()}
-    settings = {key: value for key, value in configured.items() if default_settings.get(key) != value}
+    non_default = {key: value for key, value in configured.items() if default_settings.get(key) != value}
     if pod is None:
-        return settings
+        return non_default
 
     container = _main_container(component.name, pod)
     live_flags = _with_address_placeholders(_live_flags(container), component.control_plane_addresses)
-    settings = _confirmed_by_pod(settings, pod, live_flags)
+    settings = _confirmed_by_pod(non_default, pod, live_flags)
     for flag, value in live_flags.items():
         if defaults.get(flag) != value and not _is_added_by_agent(flag, value):
             settings[SettingKey("extraArgs", flag)] = value
     # The value None removes a flag that Kubefort would set, but that the pod does not have.
     extra_flags = _values_in_field(settings, "extraArgs")
-    for flag in combine(component.name, defaults, extra_flags):
+    planned_flags = combine(component.name, defaults, extra_flags)
+    for flag in planned_flags:
         if flag not in live_flags and flag not in extra_flags:
             settings[SettingKey("extraArgs", flag)] = None
 
@@ -372,7 +374,10 @@ class _PodVolumes(NamedTuple):
 
 
 def _split_volumes(name: str, spec: Object, container: Object) -> _PodVolumes:
-    """Sort a pod's volumes. extraVolumes can express one plain mount of each host path."""
+    """Divide a pod's volumes between extraVolumes and a patch, and leave out those that Kubefort mounts anyway.
+
+    extraVolumes can express one plain mount of each host path. Any other mount or volume needs the patch.
+    """
     volumes_by_name = {volume["name"]: volume for volume in spec.get("volumes") or ()}
     defaults = [
         {
@@ -390,7 +395,8 @@ def _split_volumes(name: str, spec: Object, container: Object) -> _PodVolumes:
         volume_name = mount["name"]
         host_path = volumes_by_name[volume_name].get("hostPath")
         is_plain_mount = set(mount) <= {"name", "mountPath", "readOnly"}
-        if host_path is None or volume_name in names_without_patch or not is_plain_mount:
+        is_second_mount = volume_name in names_without_patch
+        if host_path is None or is_second_mount or not is_plain_mount:
             mounts_for_patch.append(mount)
             continue
         names_without_patch.add(volume_name)
@@ -400,7 +406,8 @@ def _split_volumes(name: str, spec: Object, container: Object) -> _PodVolumes:
             "mountPath": mount["mountPath"],
             "readOnly": bool(mount.get("readOnly")),
         }
-        if entry in defaults or volume_name.startswith("kubefort-"):
+        is_mounted_by_kubefort = entry in defaults or volume_name.startswith("kubefort-")
+        if is_mounted_by_kubefort:
             continue
         if host_path.get("type"):
             entry["pathType"] = host_path["type"]
@@ -451,11 +458,12 @@ def _probe_edits(component: _ComponentOnHost, container: Object) -> Object:
     # A path of an older version is no edit: kubeadm's patch versions and its etcd decide when it changes.
     older_rules = [rules(Version(minor, 0)) for minor in range(OLDEST, component.version_rules.minor + 1)]
     current_paths = _probe_paths(component.name, component.version_rules)
-    paths_by_version = [current_paths]
-    paths_by_version += [_probe_paths(component.name, table) for table in (*older_rules, _FORMER_ETCD)]
+    older_paths = [_probe_paths(component.name, table) for table in (*older_rules, _FORMER_ETCD)]
+    paths_by_version = [current_paths, *older_paths]
+
     # The path of the liveness probe shows which versions of kubeadm can have written the manifest.
     liveness_path = (container.get("livenessProbe") or {}).get("httpGet", {}).get("path")
-    matching_versions = [paths for paths in paths_by_version if paths["livenessProbe"] == liveness_path]
+    paths_of_possible_writers = [paths for paths in paths_by_version if paths["livenessProbe"] == liveness_path]
 
     edits: Object = {}
     for kind in _DEFAULT_PROBE_TIMINGS:
@@ -463,7 +471,7 @@ def _probe_edits(component: _ComponentOnHost, container: Object) -> Object:
         has_default = bool(current_paths[kind])
         if not probe:
             # The operator has removed the probe only if every version that can have written the manifest has one.
-            if has_default and all(paths[kind] for paths in matching_versions):
+            if has_default and all(paths[kind] for paths in paths_of_possible_writers):
                 edits[kind] = None
         elif "httpGet" not in probe or not has_default:  # the patch must have the whole probe
             # None removes the default httpGet, unless the probe has its own.
@@ -482,6 +490,7 @@ def _http_probe_changes(
     probe = container[kind]
     timing = _non_default_fields(probe, _DEFAULT_PROBE_TIMINGS[kind], skipped=("httpGet",))
     if kind == "startupProbe" and timing == _KUBEFORT_STARTUP_TIMING:
+        # Kubefort sets this timing anyway, so it needs no patch.
         timing = {}
     elif kind == "startupProbe" and timing:
         # Kubefort's startup probe differs from kubeadm's, so the patch must also have the fields that were not edited.

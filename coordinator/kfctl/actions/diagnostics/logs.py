@@ -102,7 +102,8 @@ async def merged(
     try:
         while buffered or reads:
             # A log that is being read could still have an earlier line than the buffered ones, unless it is idle.
-            if buffered and all(name in idle_logs for name in reads.values()):
+            awaits_active_log = any(name not in idle_logs for name in reads.values())
+            if buffered and not awaits_active_log:
                 earliest = min(buffered, key=lambda name: buffered[name][0].time)
                 yield earliest, buffered[earliest].popleft()
                 if not buffered[earliest]:
@@ -117,7 +118,7 @@ async def merged(
             for read in done:
                 name = reads.pop(read)
                 idle_logs.discard(name)
-                if lines := read.result():
+                if lines := read.result():  # without lines, the log has ended
                     buffered[name] = deque(lines)
     finally:
         for read in reads:

@@ -109,6 +109,7 @@ class _Collector:
         matched = overview.summary.matched
         unlisted_names = set(request.names) - {host.name for host in overview.hosts}
         is_truncated = matched > request.max_hosts
+        # In a truncated list, a name may be missing only because of the limit.
         if unlisted_names and not is_truncated:
             self.bundle.problems.append(f"no matching host is named {', '.join(sorted(unlisted_names))}")
         elif not matched:

@@ -27,7 +27,8 @@ async def accept_disks(
 ) -> None:
     """Accept the disks of `host`. If that is this host, no coordinator is needed: it may be waiting for a disk too."""
     local_host, missing_disks = disks.missing_data()
-    if host != local_host or not missing_disks:
+    is_waiting_locally = host == local_host and bool(missing_disks)
+    if not is_waiting_locally:
         await perform(config, "accept-data", AcceptDataArguments(host), timeout, output, dry_run=dry_run, ask=ask)
         return
     require_acceptable(host, missing_disks.values())

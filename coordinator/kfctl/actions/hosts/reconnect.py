@@ -52,7 +52,8 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
         )
     except Unavailable as error:
         # Go on without an answer only if the operator did not ask to wait for one, and this host has moved too.
-        if wait_s or not await enrolment.lost_address():
+        may_skip_answer = not wait_s and await enrolment.lost_address()
+        if not may_skip_answer:
             raise
         addresses.append(stored_member.fleet_address)
         status = "waiting"

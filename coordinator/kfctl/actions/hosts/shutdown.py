@@ -98,7 +98,7 @@ class _ShutdownRequest:
             contextlib.aclosing(client.shut_down(self._total_s, left_s)) as states,
         ):
             async for state in states:
-                limit.reschedule(deadline)
+                limit.reschedule(deadline)  # the short timeout is only for the first answer
                 is_first_state = self._last_state is None
                 if is_first_state and state.status == "running":
                     for warning in state.warnings:

@@ -127,7 +127,7 @@ def diagnose(view: ClusterView, error: KubefortError, status_line: str | None = 
     elif view.has_replica and view.newest and isinstance(error, Unavailable):
         # There are several coordinators with a copy of the state, but none leads. An election needs etcd's quorum.
         if host_findings and not view.has_majority:
-            return host_findings
+            return host_findings  # the hosts that are down explain the missing quorum
         if quorum_finding := _quorum_loss_finding(view):
             return [*host_findings, quorum_finding]
         unhealthy_members = [member for member in view.etcd or () if not member.healthy]
@@ -135,7 +135,8 @@ def diagnose(view: ClusterView, error: KubefortError, status_line: str | None = 
         if not view.etcd:
             details.append("cannot ask etcd")
         next_steps = (fixes.wait(f"check again after an election, in {ELECTION_S:.0f} s"),)
-        if unhealthy_members and not host_findings:
+        is_unhealthy_with_all_hosts_up = bool(unhealthy_members) and not host_findings
+        if is_unhealthy_with_all_hosts_up:
             next_steps += (fixes.kfctl("etcd", "defrag", when="if a member has the alarm NOSPACE"),)
         next_steps += (_take_over_fix(view, "if no leader is elected, as when etcd has older data"),)
     return [
@@ -175,7 +176,11 @@ def hosts_down(view: ClusterView) -> Iterator[Finding]:
         text = f"power on {name}, or repair the network"
         if not knows_all_restores:
             text += ", unless a restore has left it out"
-        next_steps.append(fixes.power_on(name, text) if view.copies else fixes.by_hand(text))
+        if view.copies:
+            next_steps.append(fixes.power_on(name, text))
+        else:
+            # Without any copy of the state, nothing tells which hosts must stay off, so a person has to decide.
+            next_steps.append(fixes.by_hand(text))
     detail = ""
     if not view.has_majority:
         detail = "until most etcd members are back, the API is unavailable"

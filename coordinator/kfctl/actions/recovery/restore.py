@@ -104,6 +104,7 @@ class RestoreCommand:
             # Wait, because a coordinator that is switching its store must not be taken for lost.
             await leaderless.has_leader(config, leaderless.RECONNECT_S)
         elif restore_cluster.is_unfinished():
+            # An earlier run has begun to restore the whole cluster here. The next step is to continue that.
             self._claim_this_host()
             return FactsFromHosts(ClusterView(this_host.hostname()), "it may not have started yet", state="restoring")
         try:
@@ -181,6 +182,7 @@ class RestoreCommand:
             return asyncio.run(restore_cluster.finish(plan, self.options, self.timeout, report))
 
     async def _take_step(self, facts: RestoreFacts, step: RestoreStep) -> None:
+        """Run the step's operation if a coordinator answers. Otherwise, bring up a coordinator on this host."""
         config = self.options.operator_config
         if isinstance(facts, FactsFromCoordinator):
             async with connect(config) as client:
@@ -191,7 +193,7 @@ class RestoreCommand:
         if step.action == "coordinator":
             new_address = await restore_cluster.own_address(self.options, facts.addresses)
         if not self._announce_and_ask(facts, step):
-            return
+            return  # a dry run
         if step.action == "take-over":
             await leaderless.take_over(config)
         elif new_address:

@@ -320,7 +320,8 @@ def _refuse_if_etcd_may_recover(view: ClusterView, request: RestoreChoices) -> R
     An etcd that is starting, full or overloaded elects a leader again, and so does one behind a firewall.
     """
     is_etcd_healthy = view.etcd and all(member.healthy for member in view.etcd)
-    if is_etcd_healthy or request.lost or request.chooses_data:
+    operator_reports_loss = request.lost or request.chooses_data
+    if is_etcd_healthy or operator_reports_loss:
         return None
     return RestoreRefusal(
         "Repairable",

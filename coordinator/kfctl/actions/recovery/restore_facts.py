@@ -155,9 +155,13 @@ async def from_hosts(
     replicated = stored.replicated
     if has_no_state and has_joined and local.spec:  # the host knows better than an old backup
         in_spec = {host.name: host.address for host in local.spec.control_planes()}
-        control_planes = in_spec if local.spec.is_control_plane else control_planes | in_spec
+        if local.spec.is_control_plane:
+            control_planes = in_spec
+        else:
+            control_planes = control_planes | in_spec
         # The epoch is 0 unless every control-plane host runs a coordinator.
         replicated = bool(local.spec.store_epoch)
+    # A control-plane host that has lost its agent's identity is still a member if it has its etcd data.
     is_member = has_joined or (local.host in control_planes and os.path.exists(paths.ETCD_DATA / "member"))
 
     coordinator = _coordinator_name(stored.address, control_planes, replicated=replicated)
@@ -170,10 +174,11 @@ async def from_hosts(
         hosts_to_ask = {}
     view = await cluster_view.gather(local, hosts_to_ask, stored.cas, is_member=is_member)
     own_addresses = {canonical(address) for address in await this_host.addresses()}
+    is_restored_from_backup = local.state == "single" and stored.unconfirmed
     return FactsFromHosts(
         view=view,
         problem=problem,
-        state="restored" if local.state == "single" and stored.unconfirmed else local.state,
+        state="restored" if is_restored_from_backup else local.state,
         coordinator=coordinator,
         is_outside=coordinator not in control_planes,
         has_its_address=canonical(stored.address) in own_addresses,

@@ -88,12 +88,14 @@ def apply(
             call(config, lambda client: send(client, file, dry_run=True, flags=awaiting_bundles))
         upgrade_target.download(config, upgrade, sources, report)
 
-    planned = call(config, lambda client: preview(client, file, flags))
+    # Show the plan beforehand only if it upgrades, removes or loses something.
+    dry_run_plan = call(config, lambda client: preview(client, file, flags))
+    changes_version = upgrade is not None
     is_plan_printed = False
-    if planned is not None and (upgrade is not None or planned.removals or losses.of(planned.operations)):
-        _print_plan(planned, output)
+    if dry_run_plan is not None and (changes_version or dry_run_plan.removals or losses.of(dry_run_plan.operations)):
+        _print_plan(dry_run_plan, output)
         is_plan_printed = True
-        flags = _with_consent(flags, planned, file, output, changes_version=upgrade is not None)
+        flags = _with_consent(flags, dry_run_plan, file, output, changes_version=changes_version)
 
     async def start_and_follow(client: Client) -> tuple[Plan, list[str]]:
         plan = await send(client, file, dry_run=False, flags=flags)

@@ -401,7 +401,8 @@ async def dry_init(options: InitOptions, output: Output, sources: Sources | None
 
     available_versions = given_versions + stored_versions
     version_to_fetch = _resolve_download(options, file, available_versions, sources, report)
-    cluster, warnings = requested_cluster(options, file, [version_to_fetch] if version_to_fetch else available_versions)
+    candidate_versions = [version_to_fetch] if version_to_fetch else available_versions
+    cluster, warnings = requested_cluster(options, file, candidate_versions)
     phases: list[str] = []
     if cluster.kubernetes_version in stored_versions:  # the coordinator rejects a dry run without the bundle
         phases = await _planned_phases(options, _bootstrap_arguments(options, cluster, host, file.hosts))
@@ -417,6 +418,7 @@ async def dry_init(options: InitOptions, output: Output, sources: Sources | None
     if phases:
         steps += phases
     else:
+        # No coordinator has planned the phases, so name at least the add-ons.
         steps += [f"install add-on {addon.name}" for addon in cluster.addons]
     _print_dry_run(cluster, steps, warnings, report)
 

@@ -216,7 +216,7 @@ async def follow_own_operation(
     member: EnrolledHost, ignored: tuple[str, ...], timeout: float, report: Reporter
 ) -> OperationState:
     """Follow this host's operation, resuming it if it failed earlier. Raises KubefortError unless it succeeds."""
-    may_resume = member.earlier
+    may_resume = member.earlier  # only a host that was enrolled before this command can have a failed join
     printed_warnings: set[str] = set()
 
     async def states() -> AsyncIterator[OperationState]:

@@ -86,8 +86,8 @@ def _find_newest(overview: Overview) -> OperationState | None:
     for upgrade in upgrades:
         # An upgrade that is stopped while it is still in a queue has another status, but has not started either.
         # `after` is the ID of the operation before it in the queue, if any.
-        was_due = not upgrade.after or upgrade.after in succeeded_ids
-        if upgrade.phases or was_due:
+        has_had_its_turn = not upgrade.after or upgrade.after in succeeded_ids
+        if upgrade.phases or has_had_its_turn:
             started.append(upgrade)
     running = [upgrade for upgrade in started if upgrade.status == "running"]
     return max(running or started, key=lambda upgrade: upgrade.created, default=None)
@@ -180,32 +180,35 @@ async def _dry_run(client: Client, request: UpgradeArguments, *, multi_minor: bo
 async def _confirm_and_start(
     client: Client, request: UpgradeArguments, *, multi_minor: bool, yes: bool, repeat_warnings: bool
 ) -> Plan:
-    """Ask once about the steps of etcd and the losses, or with `yes` only print them. Then start the upgrade.
+    """Plan the upgrade in a dry run, ask once about its steps of etcd and its losses, and then start it.
+
+    With `yes`, print them instead of asking.
 
     Raises Refused if the answer is no. The first operation of the result has the warnings that are left to report:
     those that were not printed on standard error here, or all of them with `repeat_warnings`.
     """
     sender = await _UpgradeSender.create(client, request, multi_minor=multi_minor)
-    planned = await try_dry_run(sender.send(request, dry_run=True, yes=yes), yes=yes) or Plan()
-    planned_warnings = planned.operations[0].warnings if planned.operations else ()
-    lost = _losses_to_confirm(planned, is_admin=sender.is_admin)
-    etcd_steps_to_confirm = etcd_questions(planned.etcd_steps)
+    dry_run = await try_dry_run(sender.send(request, dry_run=True, yes=yes), yes=yes) or Plan()
+    dry_run_warnings = dry_run.operations[0].warnings if dry_run.operations else ()
+    lost = _losses_to_confirm(dry_run, is_admin=sender.is_admin)
+    etcd_steps_to_confirm = etcd_questions(dry_run.etcd_steps)
     needs_consent = bool(etcd_steps_to_confirm or lost)
 
     prints_warnings = yes or needs_consent
     if prints_warnings:
-        for warning in planned_warnings:
+        for warning in dry_run_warnings:
             _note(f"Warning: {warning}.")
     if yes:
         request = assume_yes(request, lost)
     elif needs_consent:
-        request = _ask_to_upgrade(request, planned, lost)
+        request = _ask_to_upgrade(request, dry_run, lost)
 
-    plan = await sender.send(request, dry_run=False, yes=yes, confirmed=() if yes else etcd_steps_to_confirm)
-    new_warnings = tuple(warning for warning in plan.operations[0].warnings if warning not in planned_warnings)
+    confirmed_steps = () if yes else etcd_steps_to_confirm  # `yes` confirms all steps without naming them
+    started = await sender.send(request, dry_run=False, yes=yes, confirmed=confirmed_steps)
+    new_warnings = tuple(warning for warning in started.operations[0].warnings if warning not in dry_run_warnings)
     if prints_warnings and not repeat_warnings:
-        return _with_first_warnings(plan, new_warnings)
-    return _with_first_warnings(plan, planned_warnings + new_warnings)
+        return _with_first_warnings(started, new_warnings)
+    return _with_first_warnings(started, dry_run_warnings + new_warnings)
 
 
 def _ask_to_upgrade(request: UpgradeArguments, planned: Plan, lost: Sequence[Loss]) -> UpgradeArguments:
@@ -352,10 +355,13 @@ def _download_plan(target: UpgradeTarget, etcd_steps: Sequence[EtcdStep]) -> Pla
     warnings = []
     if outdated_warning := outdated.warning("Kubernetes", target.version):
         warnings.append(outdated_warning)
-    first_bundle = f"{missing_etcd[0].bundle} --etcd {missing_etcd[0].new}" if missing_etcd else target.downloads[0]
+    if missing_etcd:
+        create_arguments = f"{missing_etcd[0].bundle} --etcd {missing_etcd[0].new}"
+    else:
+        create_arguments = target.downloads[0]
     warnings.append(
         "the upgrade can be checked only with its bundle; to see its steps and warnings first, run "
-        f"`kfctl bundle create {first_bundle}` and `kfctl bundle add`"
+        f"`kfctl bundle create {create_arguments}` and `kfctl bundle add`"
     )
     operation = OperationState(
         id="", kind="upgrade", title=title, status="queued", phases=tuple(phases), warnings=tuple(warnings)
@@ -516,9 +522,10 @@ async def of_component(
     async with connect(config) as client:
         for directory in directories:
             await add_bundle(client, directory)
-        # For containerd, anything but a minor version of Kubernetes can be the version of a package.
-        names_bundle = component != "containerd" or re.fullmatch(r"v1\.\d+", version)
-        if names_bundle:
+        # Resolve a minor version such as v1.36 to a bundle's full version. For containerd, any other text may be the
+        # version of a package, and is passed on as it is.
+        is_kubernetes_minor = re.fullmatch(r"v1\.\d+", version) is not None
+        if component != "containerd" or is_kubernetes_minor:
             bundle_versions = [bundle.kubernetes_version for bundle in await client.bundles()]
             version = Patches(sources=None, note=_note).resolve(version, bundle_versions)
         rollout = replace(options, version=version)
@@ -534,6 +541,7 @@ async def apply_component(
         is_admin = await _is_admin(client)
         if not is_admin:
             request = _without_drain_consent(request)
+        # Find the losses to ask about. For etcd, `perform` makes the dry run and asks, through `ask` below.
         if request.component != "etcd" and not dry_run:
             plan = await preview(client, "upgrade-component", request, yes=yes)
     lost = _losses_to_confirm(plan, is_admin=is_admin)

@@ -71,7 +71,9 @@ async def choose(
 
     is_root_on_coordinator = os.geteuid() == 0 and paths.COORDINATOR.is_dir()
     if given_bundles or not is_root_on_coordinator:
-        return UpgradeTarget(cluster, version)
+        return UpgradeTarget(cluster, version)  # this host downloads nothing
+
+    # List the versions on the way to `version` that have no bundle yet.
     current = parse(overview.upgrading_to or cluster.kubernetes_version)
     intermediate_minors = range(current.minor + 1, parse(version).minor) if multi_minor else ()
     if not intermediate_minors and blocker(current, parse(version)):
@@ -122,12 +124,13 @@ def newer_releases(current: str, patches: Patches) -> list[str]:
     lookup_errors = []
     current_version = parse(current)
     for minor in (current_version.minor, current_version.minor + 1):
-        built_in = pinned(f"v1.{minor}") if minor in PATCHES else None
+        newest_known_to_kfctl = pinned(f"v1.{minor}") if minor in PATCHES else None
         try:
-            newest = patches.published(minor) or built_in
+            newest = patches.published(minor) or newest_known_to_kfctl
         except KubefortError as error:
-            newest = built_in
-            if built_in is not None:  # otherwise, this minor version may not exist yet
+            newest = newest_known_to_kfctl
+            # The lookup of a minor version that kfctl does not know may fail only because it is not released yet.
+            if newest_known_to_kfctl is not None:
                 lookup_errors.append(error.message)
         if newest and sort_key(parse(newest)) > sort_key(current_version):
             releases.append(newest)

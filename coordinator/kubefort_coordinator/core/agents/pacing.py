@@ -83,9 +83,12 @@ class Pacing:
 
     def _refresh(self) -> None:
         """Read the host records that have changed since the last call."""
-        names = {host.name for host in self._records.hosts()} if self._stale is None else self._stale
+        if self._stale is None:  # the first call reads them all
+            stale_names = {host.name for host in self._records.hosts()}
+        else:
+            stale_names = self._stale
         self._stale = set()
-        for name in names:
+        for name in stale_names:
             if name in self._address_of:
                 self._addresses.discard(self._address_of.pop(name))
             host = self._records.host(name)

@@ -67,12 +67,14 @@ class RemoteChecks(Generic[Question, Answer]):
     async def ask(self, host: str, question: Question, timeout: float, if_silent: float | None = None) -> Answer:
         """Return the host's answer. Raises TimeoutError after `timeout` seconds.
 
-        With `if_silent`, a question that times out stays open, and until the host answers any question, later ones
-        wait only that many seconds. A silent host thus delays one caller, and not all.
+        `if_silent` is a shorter timeout in seconds, so that a silent host delays one caller, and not all. With it, a
+        question that times out stays open as the host's overdue question. Later calls with `if_silent` then use the
+        shorter timeout, until the host answers any question.
         """
         answer: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         entry = _OpenQuestion(secrets.token_hex(8), question, answer)
         self._open.setdefault(host, {})[entry.id] = entry
+        # The host counts as silent from now until it responds; `acknowledge` and `answer` remove these entries.
         self.silent.setdefault(host, time.monotonic())
         self.unanswered.setdefault(host, time.monotonic())
         self._notifier(host).notify()
@@ -106,7 +108,7 @@ class RemoteChecks(Generic[Question, Answer]):
         entry = self._open.get(host, {}).get(id)
         if entry is None or entry.answer.done():
             raise InvalidInput("this check request is unknown or no longer pending")
-        self._overdue.pop(host, None)
+        self._overdue.pop(host, None)  # the host answers again, so later questions get their full timeout
         entry.answer.set_result(answer)
 
 

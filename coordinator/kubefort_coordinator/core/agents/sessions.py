@@ -205,7 +205,8 @@ class AgentSessions:
         session = self.session(host)
         previous = session.status
         has_changed = previous is None or not session.is_current or _stable_fields(status) != _stable_fields(previous)
-        if previous is not None and status.facts.time < previous.facts.time:
+        was_clock_set_back = previous is not None and status.facts.time < previous.facts.time
+        if was_clock_set_back:
             session.set_back_to = status.facts.time
         session.status = status
         session.reports += 1

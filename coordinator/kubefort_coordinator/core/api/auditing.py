@@ -98,8 +98,10 @@ class Auditor:
         is_admin = self._is_admin()
         if is_admin:
             needs_redaction = _is_for_support_bundle(context)
-        else:
-            needs_redaction = caller.is_operator or ACCESS[method].redacted
+        elif caller.is_operator:  # with a lower role
+            needs_redaction = True
+        else:  # a host
+            needs_redaction = ACCESS[method].redacted
         if not needs_redaction:
             return response
         if refresh and has_messages(response):
@@ -134,13 +136,16 @@ class Auditor:
         """Check and audit the enclosed call. The block adds what it learns to the yielded details."""
         self._check_role(method, request)
         details = describe_request(request)
+        # A shutdown refuses changes, but not the request to shut down. Every RPC that changes anything is audited.
         if not isinstance(request, ShutDownClusterRequest):
             self._coordinator.shutdown.admit(changes=ACCESS[method].audited)
         try:
             with self._audit(method, request, details):
                 yield details
         except KubefortError as error:
-            if not self._is_admin():  # errors echo the request, so they are not searched for known values
+            # Only an admin sees what an error quotes. Errors echo the request, so they are not searched for known
+            # secrets as responses are: the caller could test a guess that way.
+            if not self._is_admin():
                 error.message = without_quotations(error.message)
                 error.hint = without_quotations(error.hint)
             raise
@@ -171,9 +176,7 @@ class Auditor:
 
     @contextlib.contextmanager
     def _audit_credential(self, method: str, caller: Caller, details: dict[str, str]) -> Iterator[None]:
-        """Audit a call that issues a credential. The entry is written before the response, which carries it, is
-        sent.
-        """
+        """Audit the enclosed call, which issues a credential. The entry is written before the credential is sent."""
         try:
             yield
         except Exception as error:
@@ -181,8 +184,8 @@ class Auditor:
             raise
         if not caller.name:  # it has enrolled, and is the host that its new certificate names
             caller = Caller(identity.AGENTS, details["subject"], caller.address)
-        subject = details.get("name") or details.get("token", "")
-        self._log.record_credential(self._entry(method, caller, "succeeded", details), subject)
+        credential_name = details.get("name") or details.get("token", "")
+        self._log.record_credential(self._entry(method, caller, "succeeded", details), credential_name)
 
     def _entry(self, method: str, caller: Caller, outcome: Outcome, details: dict[str, str]) -> AuditEntry:
         kind = "operator" if caller.is_operator else "host"

@@ -97,8 +97,9 @@ def authorise(method: str, certificate: str, address: str, records: Records) -> 
     if caller.organization not in access.organizations:
         raise Refused(f"{caller.name} ({caller.organization}) may not call {short_name(method)}")
     _check_record(method, caller, records)
-    needs_confirmation = access.hosts and not access.unconfirmed
-    if needs_confirmation and awaits_confirmation(caller, records):
+    # `access.unconfirmed` marks those RPCs for hosts that return no secret, certificate or file.
+    needs_confirmed_caller = access.hosts and not access.unconfirmed
+    if needs_confirmed_caller and awaits_confirmation(caller, records):
         raise Unavailable(
             f"{caller.name} gets no secret, certificate or file until the restored state is confirmed",
             f"run `kfctl restore` as root on the coordinator's host, {records.settings().address}",
@@ -118,11 +119,14 @@ def awaits_confirmation(caller: Caller, records: Records) -> bool:
         return role_of(caller, records) != "admin"
     record = records.require_cluster()
     coordinator_address = canonical(records.settings().address)
-    if canonical(records.require_host(caller.name).address) != coordinator_address:
+    has_coordinator_address = canonical(records.require_host(caller.name).address) == coordinator_address
+    if not has_coordinator_address:
         return True
-    is_record_new = record.reverted_term == record.term  # the restore has replaced every record with this address
+    # A restore of the whole cluster replaces every host record with this address, so this one is not from the backup.
+    was_whole_cluster_restored = record.reverted_term == record.term
     is_local_call = canonical(caller.address) in (coordinator_address, "127.0.0.1", "::1")
-    return not (is_record_new or is_local_call)
+    is_restoring_host = was_whole_cluster_restored or is_local_call
+    return not is_restoring_host
 
 
 def _check_record(method: str, caller: Caller, records: Records) -> None:

@@ -159,6 +159,7 @@ def _changes(spec: NodeSpec, new_artifacts: Sequence[Artifact]) -> Iterator[str]
     for added in after - before:
         if added.kind == "binary" and added.name not in _MAY_BE_ADDED:
             yield _title(added)
+    # A host that takes its container runtime from the bundle is also changed by a part that it did not get before.
     if spec.cluster.container_runtime.source == "bundle":
         for part in runtimes.PARTS:
             if runtimes.artifacts_of(part, new_artifacts) and not runtimes.artifacts_of(part, spec.artifacts):

@@ -58,7 +58,8 @@ def check_passwords(record: ClusterRecord, token: TokenRecord, name: str, record
     labels = {**token.labels, **record.labels_and_taints_of(name).labels}
     passwords_of_host = bgp.passwords_of(record.cluster.bgp, HostEntry(name, WORKER, labels=labels))
     passwords_of_any_worker = bgp.passwords_of(record.cluster.bgp, HostEntry("", WORKER))
-    if passwords_of_host <= passwords_of_any_worker:
+    gets_only_common_passwords = passwords_of_host <= passwords_of_any_worker
+    if gets_only_common_passwords:
         return
     creator = records.operator(token.created_by)
     if creator is not None and creator.role != "admin":
@@ -119,6 +120,7 @@ def check_addresses(record: ClusterRecord, host: HostRecord, records: Records) -
     host_addresses = {canonical(address) for address in (host.address, second_address(cluster, host)) if address}
     used_addresses = _used_addresses(record, host, records)
     for address in host_addresses:
+        # Every address in a pool is reserved for Services, so the loop below refuses it.
         if in_pool(cluster.service_load_balancer, address):
             used_addresses.append(_UsedAddress(address, "serviceLoadBalancer"))
     for address, owner in used_addresses:

@@ -79,7 +79,11 @@ class Streams:
 
     @contextlib.contextmanager
     def track(self, host: str, ping_s: float) -> Iterator[Stream]:
-        """Register the caller's stream for the duration of the block, and test whether older ones are still alive."""
+        """Register the caller's stream for the duration of the block, and test whether older ones are still alive.
+
+        An agent has one stream, so an older one that is alive belongs to a second machine. The host is marked as
+        contested if an older stream answers a challenge or stays open too long, or if there are too many.
+        """
         new_stream = Stream(CONNECTION.get(), ping_s)
         streams = self._open.setdefault(host, [])
         older_streams = [stream for stream in streams if not stream.connection.closed]
@@ -129,7 +133,8 @@ class Streams:
 
     def _accept_held_status(self, host: str, stream: Stream) -> None:
         """Pass on the stream's status, if the host has no other stream and is neither revoked nor contested."""
-        if self._open.get(host) != [stream]:
+        is_only_stream = self._open.get(host) == [stream]
+        if not is_only_stream:
             return
         status = stream.held_status
         stream.held_status = None

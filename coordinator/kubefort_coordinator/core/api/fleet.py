@@ -164,7 +164,8 @@ class Fleet(FleetServiceServicer):
             f"if that machine is {host}, run `echo {expected_id} >/etc/machine-id` on it and reboot\n"
             f"if it is a clone of {host}, run `kfctl reset` on it, then join it under a different name",
         )
-        if not session.refused:
+        is_first_refusal = not session.refused
+        if is_first_refusal:
             self._coordinator.events.warn_rarely(host, "HostRefused", f"{error.message}: {error.hint}")
         session.refused = error.message
         session.refused_hint = error.hint
@@ -226,7 +227,11 @@ class Fleet(FleetServiceServicer):
             reader.result()  # raises the reader's error
 
     def _pending_requests(self, host: str, stream: contested.Stream) -> Iterator[_AgentRequest]:
-        """Yield everything but specs and routes that the host should get. Without a leader, that is only a shutdown."""
+        """Yield everything but specs and routes that the host should get.
+
+        Without a leader, that is only a shutdown and the stream's challenge. A request is sent once for each ID, so
+        each ID is a text that changes when the message must be sent again.
+        """
         coordinator = self._coordinator
         shutdown = coordinator.shutdown
         if (order := shutdown.message()) is not None:
@@ -398,6 +403,7 @@ class Fleet(FleetServiceServicer):
         coordinator = self._coordinator
         host = coordinator.records.require_host(caller.name)
         is_new_key = key not in host.key_hashes
+        # An agent is asked for a new key only during a rotation of the fleet CA, which lists the keys to replace.
         if is_new_key and caller.key not in coordinator.records.fleet_ca().old_keys:
             contested.mark(coordinator, host.name, f"a client at {caller.address} asked to replace the agent's key")
             raise InvalidInput(
@@ -573,22 +579,25 @@ async def _send_file(
 ) -> AsyncGenerator[wire.FetchArtifactResponse, None]:
     """Yield the file from `offset` on, in the host's time slices (see artifacts/downloads.py) and rate limits.
 
-    Each wait begins with an empty chunk. The interceptors keep the last message, which must not be a full one then.
+    Each wait begins with an empty chunk. The interceptors hold on to the last message that was yielded, so a waiting
+    download would otherwise keep a full chunk in memory.
     """
     queue = coordinator.downloads
     budget = coordinator.budgets[host].downloads
     rate = rate_limit(coordinator.records)
-    urgent = coordinator.records.require_host(host).role == CONTROL_PLANE  # only these restore snapshots, too
+    # Control-plane hosts go first. That covers the restore of a snapshot too, because only they download one.
+    urgent = coordinator.records.require_host(host).role == CONTROL_PLANE
     with await asyncio.to_thread(path.open, "rb", 0) as file, queue.download(host, urgent=urgent) as download:
         file_size = os.fstat(file.fileno()).st_size
         for start in range(offset, file_size, CHUNK):
             size = min(CHUNK, file_size - start)
-            delay = limiter.delay(size, rate, coordinator.monotonic()) if rate else 0.0
-            if delay or budget.delay():
-                queue.release(download)
+            # Two limits apply: the rate that an operation has asked for, and the host's own download budget.
+            rate_delay_s = limiter.delay(size, rate, coordinator.monotonic()) if rate else 0.0
+            if rate_delay_s or budget.delay():
+                queue.release(download)  # another host can use the slot during the wait
                 yield wire.FetchArtifactResponse()
-                await asyncio.sleep(delay)
-            await budget.spend(size)
+                await asyncio.sleep(rate_delay_s)
+            await budget.spend(size)  # waits for the budget
             while not queue.request(download):
                 yield wire.FetchArtifactResponse()
                 await download.wait(KEEPALIVE_S)

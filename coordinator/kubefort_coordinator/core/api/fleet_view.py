@@ -99,7 +99,7 @@ class FleetView:
             return cached
         overview = self._describe(host, now, generation)
         valid_until = next_change(overview, now)
-        if host.certificate_not_after > now:
+        if host.certificate_not_after > now:  # the row also changes when the agent's certificate expires
             valid_until = min(valid_until, host.certificate_not_after)
         return _CachedRow(sources, since=now, until=valid_until, row=self._build_row(overview, now))
 

@@ -108,6 +108,7 @@ def _operator_may_abort_or_resume(request: Any, coordinator: Coordinator, *, res
     """
     records = coordinator.records
     head = records.require_operation(request.id)
+    # Go back through the queue to the first operation that does not wait for another.
     while head.state.status == "queued" or queue.is_blocked(records, head):
         head = records.require_operation(head.state.after)
     affected = list(queue.starting_at(records, head.state.id))
@@ -142,7 +143,8 @@ def role_for_operation(kind: str, arguments: Mapping[str, Any], records: Records
     if kind not in OPERATOR_TYPES:
         return "admin"
     # Any argument that is not listed for operators needs admin.
-    if set(arguments) - _ROLLOUT - set(OPERATOR_TYPES[kind]):
+    unlisted_arguments = set(arguments) - _ROLLOUT - set(OPERATOR_TYPES[kind])
+    if unlisted_arguments:
         return "admin"
     if _has_custom_gate_command(arguments, records):  # it runs on the coordinator's host
         return "admin"

@@ -162,7 +162,7 @@ class Redactor:
             lines = document.decode(encoded, list[LogLine], "the log")
             redacted_lines = [replace(line, text=self._secrets.hide_unguessable(line.text)) for line in lines]
             response.lines = document.encode(redacted_lines)
-        if hasattr(response, "tokens"):
+        if hasattr(response, "tokens"):  # only an admin sees the join tokens for control-plane hosts
             worker_tokens = [token for token in response.tokens if token.role == WORKER]
             return type(response)(tokens=worker_tokens)
         return response

@@ -60,8 +60,11 @@ class Bundles:
     def add(self, source: Path, keys: Sequence[str] = (), gate: Gate = _admit_any) -> Manifest:
         """Copy and verify a bundle, unless the same one is already stored and intact. Blocks.
 
-        `gate` is asked before the files are copied, and again afterwards. Raises InvalidInput if a file is missing or
-        has the wrong checksum, and Refused if there are `keys` and none of them signed the bundle.
+        `gate` raises if the bundle may not be stored. It is called twice: with None before the files are copied, and
+        afterwards with a function that stores the bundle, which it calls if the check still passes.
+
+        Raises InvalidInput if a file is missing or has the wrong checksum, and Refused if there are `keys` and none of
+        them signed the bundle.
         """
         with self._adding:  # if kfctl is interrupted and re-run, the first copy is still in progress
             bundle = read_bundle(source, keys)
@@ -71,7 +74,7 @@ class Bundles:
             replaced = self._directory / f".{version}.old"
             try:
                 if self._is_stored(bundle):
-                    if keys:
+                    if keys:  # nothing is copied, but with trusted keys, files that were altered are still refused
                         for artifact in bundle.manifest.artifacts:
                             _verify(source, artifact)
                     gate(bundle, lambda: None)  # there is nothing left to store
@@ -252,7 +255,9 @@ def _try_hard_link(source: Path, target: Path, name: str, private_directories: I
     try:
         with untrusted_files.open_regular(file.parent, file.name) as opened:
             stat = os.fstat(opened.fileno())
-            if stat.st_uid != os.geteuid() or stat.st_nlink != 1:
+            has_other_owner = stat.st_uid != os.geteuid()
+            has_other_links = stat.st_nlink != 1  # it could be changed through a link outside the private directory
+            if has_other_owner or has_other_links:
                 return False
             os.fsync(opened.fileno())
         os.link(file, target / name)

@@ -114,12 +114,19 @@ class DownloadQueue:
         is_current = host.current is download
         if is_current:
             host.active = True
-        if not download.may_send.is_set() and download not in host.waiting:
-            host.waiting.append(download)
-            # If it is the current one, its time slice is over, and the host has now taken the last chunk.
-            self._requeue(host, ends_current=is_current)
-            if host.current is None:
-                host.delayed = True
+        if download.may_send.is_set():
+            return True
+        if download in host.waiting:
+            return False
+
+        host.waiting.append(download)
+        # A current download that may not send is overdue or stalled: its time slice is over. This request shows that
+        # the host has now taken the last chunk, so the download stops being the current one.
+        self._requeue_and_fill_slots(host, ends_current=is_current)
+        # If a slot was free, the host has got it just now, which has set `current` and that download's `may_send`.
+        waits_for_other_hosts = host.current is None
+        if waits_for_other_hosts:
+            host.delayed = True
         return download.may_send.is_set()
 
     def release(self, download: Download) -> None:
@@ -128,10 +135,13 @@ class DownloadQueue:
         download.may_send.clear()
         if download in host.waiting:
             host.waiting.remove(download)
-        self._requeue(host, ends_current=host.current is download)
+        self._requeue_and_fill_slots(host, ends_current=host.current is download)
 
-    def _requeue(self, host: _DownloadingHost, *, ends_current: bool) -> None:
-        """Queue the host if it needs a slot, and otherwise remove it from its queue. Then fill the free slots."""
+    def _requeue_and_fill_slots(self, host: _DownloadingHost, *, ends_current: bool) -> None:
+        """Queue the host if it needs a slot, and otherwise remove it from its queue. Then fill the free slots.
+
+        With `ends_current`, the host first gives up its current download's slot. It may get a slot again at once.
+        """
         if ends_current:
             if host.timer is not None:
                 host.timer.cancel()

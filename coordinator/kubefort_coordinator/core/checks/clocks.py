@@ -46,6 +46,7 @@ def compare(coordinator: Coordinator) -> ClockComparison:
     """Compare the clocks, as of each host's last report."""
     hosts = coordinator.records.hosts()
     address = coordinator.records.settings().address
+    # The coordinator's own host shares its clock, and so cannot confirm it, unless there is no other host to ask.
     coordinator_host = None
     if len(hosts) > 1:
         coordinator_host = next((host.name for host in hosts if host.address == address), None)

@@ -94,13 +94,14 @@ def _is_still_on_minor(coordinator: Coordinator, host: HostRecord, old: str, *, 
     if condition.data_version:
         return minor_of(condition.data_version) == minor_of(old)
 
-    # The data does not say. One of several members may have been replaced, and then the others did not wait for it.
+    # The member keeps exiting, and its data shows no version. With several members, that proves nothing: this one
+    # may have been replaced, and then the others have converted the data without waiting for it.
     if not is_only_member:
         return False
     # A change that is still under way means that the member was never healthy with the new version.
     if host.node_upgrade:
         return not host.node_upgrade.done
-    return host.attempt is not None and "etcd" in host.overrides
+    return host.attempt is not None and "etcd" in host.overrides  # an upgrade of etcd alone
 
 
 async def member_health(etcd: EtcdClient, members: Sequence[EtcdClusterMember]) -> tuple[MemberHealth, ...]:

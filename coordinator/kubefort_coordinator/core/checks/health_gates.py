@@ -118,7 +118,7 @@ async def nodes_blocker(coordinator: Coordinator, baseline: HealthBaseline) -> s
     tolerated_nodes = set(baseline.nodes)
     unready_nodes = await _unready_nodes(coordinator)
     waits = {name: wait for name, wait in unready_nodes.items() if name not in tolerated_nodes}
-    coordinator.node_sample.found(waits)
+    coordinator.node_sample.found(waits)  # tells the sample which nodes are not Ready
     if waits:
         return next(iter(waits.values()))
 

@@ -43,8 +43,9 @@ def not_converged(coordinator: Coordinator, host: str) -> str | None:
         return blocker
     wait = coordinator.sessions.not_converged(host, coordinator.publisher.generation(host))
     is_stuck = bool(wait) and coordinator.hosts.is_paused(host)
-    if coordinator.timers.elapsed("paused-not-converged", host, active=is_stuck) > PAUSED_GRACE_S:
-        coordinator.hosts.require_unpaused(host)
+    stuck_for_s = coordinator.timers.elapsed("paused-not-converged", host, active=is_stuck)  # 0 unless it is stuck
+    if stuck_for_s > PAUSED_GRACE_S:
+        coordinator.hosts.require_unpaused(host)  # raises Refused, because a stuck host is paused
     if not wait:
         return None
     return _powered_off_blocker(coordinator, host) or wait
@@ -116,7 +117,8 @@ def other_control_plane_blocker(coordinator: Coordinator, host: str) -> str | No
             waits.append(f"{plane.name}, which is paused")
         else:
             waits.append(health_blocker(coordinator, plane.name))
-    if waits and all(waits):
+    are_all_others_unhealthy = bool(waits) and all(waits)  # the entry of a healthy host is None
+    if are_all_others_unhealthy:
         return waits[0]
     return None
 
@@ -130,7 +132,8 @@ async def stop_blocker(coordinator: Coordinator, host: str, component: str) -> s
     if component not in CONTROL_PLANE_COMPONENTS:
         return None
     # A repair does not wait for another healthy host, because the others may need this one to recover.
-    is_repair = failure(coordinator, host, component) is not None or has_exited(coordinator, host)
+    has_component_failed = failure(coordinator, host, component) is not None
+    is_repair = has_component_failed or has_exited(coordinator, host)  # the latter: its etcd member keeps exiting
     if not is_repair:
         wait = other_control_plane_blocker(coordinator, host)
         if wait:

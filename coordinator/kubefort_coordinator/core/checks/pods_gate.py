@@ -139,9 +139,10 @@ async def record(
 
     workload_baseline = baseline(coordinator)
     follows_stopped_rollback = previous_batch.is_rollback and not is_rollback
+    is_first_batch_of_attempt = not previous_batch.batch
     if workload_baseline is None or follows_stopped_rollback:
         workload_baseline = health.take_baseline(view, previous_batch.kind, now, is_repair=is_rollback)
-    elif not previous_batch.batch:
+    elif is_first_batch_of_attempt:
         # This attempt continues an earlier baseline, and other workloads may have become stable since.
         workload_baseline = health.with_stable_workloads(view, workload_baseline, now)
     workload_baseline = health.without_failing(view, workload_baseline, now)

@@ -211,8 +211,9 @@ async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[HostCh
     answers = await fan_out(
         names, lambda name: coordinator.questions.preflight.ask(name, vip, RESPONSE_TIMEOUT_S), timeout=None
     )
-    for error in answers.failures.values():
-        raise error
+    if answers.failures:
+        first_error = next(iter(answers.failures.values()))
+        raise first_error
     host_checks = []
     for name in names:
         for check in answers.results[name]:

@@ -62,7 +62,8 @@ class StartupWatch:
 
         if crashing := self._track_restarts(status, causes, now):
             return f"{crashing.name} keeps exiting{_explanation(crashing)}"
-        if self._track_progress(status, now) < STALLED_S:
+        without_progress_s = self._track_progress(status, now)
+        if without_progress_s < STALLED_S:
             return None
         if causes and not status.pending:
             return f"{causes[0].name} is still unhealthy after {STALLED_S:.0f} s{_explanation(causes[0])}"

@@ -24,6 +24,7 @@ class Scheduler(Controller):
     interval_s = 15.0
 
     async def check(self) -> None:
+        """Do the housekeeping. Then, unless something forbids it, let each scheduled operation begin if it is due."""
         coordinator = self._coordinator
         # This also collects the entries of local commands.
         coordinator.audit.flush()

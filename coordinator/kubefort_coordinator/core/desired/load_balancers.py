@@ -48,7 +48,7 @@ def require_image(cluster: Cluster, artifacts: Iterable[Artifact]) -> None:
 def default_endpoint(cluster: Cluster, hosts: Iterable[HostRecord]) -> str:
     """Return the endpoint that an empty setting stands for: the virtual IP, or else a control-plane host.
 
-    That is the host at which `cluster.endpoint` is, if there is one, and otherwise the first by name.
+    If `cluster.endpoint` has the address of a control-plane host, that host stays. Otherwise it is the first by name.
     """
     hosts_by_name = sorted(hosts, key=lambda host: host.name)
     control_plane_addresses = [host.address for host in hosts_by_name if host.role == CONTROL_PLANE]

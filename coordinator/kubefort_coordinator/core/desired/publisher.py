@@ -220,6 +220,7 @@ class Publisher:
         affected_names = [*self._written, *names]
         self._written = {}
         affected_names += self._take_hosts_with_changed_services()
+        # Any change of the cluster's record affects the peers. A change of what workers depend on affects all hosts.
         if record != self._control_plane_inputs:
             affected_names += [peer.name for peer in peers]
         self._control_plane_inputs = record

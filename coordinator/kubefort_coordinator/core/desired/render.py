@@ -243,15 +243,16 @@ def render(
     # From here on, `cluster` and `record` have only what this host uses in its Kubernetes version.
     cluster = in_version(host_settings, version_of(record, host), record.removed_gates)
     record = msgspec.structs.replace(record, cluster=cluster)
-    settings = with_run_modes(cluster, {**run_modes(cluster, host), **balancer_mode(host)})
+    cluster_with_run_modes = with_run_modes(cluster, {**run_modes(cluster, host), **balancer_mode(host)})
     balancer = balancer_of(record, host, hosts)
     upgrade = None
     if host.node_upgrade:
+        # `host_settings` still has the settings that only the new version may use.
         upgrade_artifacts = artifacts_for(host_settings, host, upcoming)
         upgrade = Upgrade(host.node_upgrade.version, upgrade_artifacts, host.node_upgrade.step, record.removed_gates)
     spec = NodeSpec(
         generation=0,
-        cluster=settings if is_control_plane else _worker_settings(settings, balancer),
+        cluster=cluster_with_run_modes if is_control_plane else _worker_settings(cluster_with_run_modes, balancer),
         node=node_of(cluster, host),
         stage=host.stage,
         peers=_peers(cluster, hosts, host),
@@ -376,6 +377,7 @@ def next_spec(published: NodeSpec | None, rendered: NodeSpec, *, force: bool = F
     differs_beyond_services = with_addresses_of(published, same_generation) != same_generation
     if force or differs_beyond_services:
         return msgspec.structs.replace(rendered, generation=published.generation + 1)
-    if same_generation != published:
+    differs_only_in_services = same_generation != published
+    if differs_only_in_services:
         return same_generation
     return None

@@ -176,7 +176,7 @@ class RouteFeed:
         """
         table = self.table
         is_known = digest in self._encoded or any(change.base == digest for change in reversed(self._history))
-        base = digest if is_known else None
+        base = digest if is_known else None  # None is the cache key of the whole table
         if base not in self._encoded:
             routes = table.routes if base is None else self._changes_since(base)
             self._encoded[base] = encode_update(RouteUpdate(table.version, table.digest, base or "", routes))

@@ -87,8 +87,9 @@ class PodRouteSource:
         if kind not in ("host", "cluster"):
             return
         had_routes = bool(self._by_host)
-        was_rederived = self._derive_all_if_outdated()
-        table_may_differ = was_rederived and (had_routes or bool(self._by_host))
+        was_rederived = self._derive_all_if_outdated()  # this may replace `_by_host`
+        has_routes = bool(self._by_host)
+        table_may_differ = was_rederived and (had_routes or has_routes)
         host_differs = kind == "host" and self._derive_host(name)
         if table_may_differ or host_differs:
             record = self._records.routes()

@@ -82,7 +82,10 @@ class Terms:
         # A restore sets `restored_generation` for the hosts in the backup, so it is 0 for all others.
         is_missing_from_backup = not host.restored_generation and not host.adopted
         joined_after_backup = predates_restore and is_running_node and is_missing_from_backup
-        if spec.stage == "enrolled" and not joined_after_backup:
+
+        starts_as_new_host = spec.stage == "enrolled" and not joined_after_backup
+        if starts_as_new_host:
+            # After a forced reset, the agent still has the generation of its earlier membership.
             if spec.generation < generation:
                 self._publisher.bump_generation(name, generation)
         elif predates_restore:

@@ -40,6 +40,7 @@ class ConflictResolver:
             if verdict == "interrupt":
                 ids.append(running.state.id)
             elif verdict == "refuse" and not self._gives_way(running, kind_name):
+                # The two conflict, and the running one does not let the new one go first. Abort it if it allows that.
                 if not self._is_preemptible(running):
                     raise Refused(
                         f"another operation is running: {running.state.title} ({running.state.id})",

@@ -153,8 +153,10 @@ class Executor:
         id = record.state.id
         arguments = journal.arguments_of(record, kind.arguments)
         replanning = kind.replanning
+        # An operation that follows joins begins again if hosts have joined or left since it was planned.
         must_begin_again = replanning.follows_joins and replanning.replan(arguments, self._coordinator) != arguments
-        if record.deferred or record.withdrawn or must_begin_again:
+        has_yet_to_begin = record.deferred or record.withdrawn
+        if has_yet_to_begin or must_begin_again:
             await queue.wait_for_agents(self._coordinator)
             await off_loop.run(lambda: self._start_journalled(kind, self._records.require_operation(id)))
             record = self._records.require_operation(id)
@@ -192,6 +194,7 @@ class Executor:
             journal.update(self._records, record, phases=journal.of_phases(phases))
 
         has_growing_batches = isinstance(arguments, RolloutOptions) and not arguments.max_unavailable
+        # `paced` is set once the batches have been made to grow from one host, and cleared when the rollout stops.
         if has_growing_batches and not record.paced:
             return self._start_with_one_host(record.state.id, phases)
         return phases
@@ -298,6 +301,7 @@ class Executor:
         if deadline.restart_on_progress(wait.left):
             self._set_waiting_since(id, NOT_WAITING)
 
+        # A planned wait, such as for a maintenance window, leaves the next leader the whole deadline.
         used_s = 0.0 if wait.planned else deadline.used_s
         self._journal_timers(id, {DEADLINE: used_s, **self._coordinator.timers.bounds(_hosts_of(phase))})
 
@@ -305,7 +309,9 @@ class Executor:
             self._set_waiting_since(id, NOT_WAITING)
         else:
             since = self._progress.waiting_since.get(id, NOT_WAITING)
-            self._set_waiting_since(id, self._coordinator.clock() if since == NOT_WAITING else since)
+            if since == NOT_WAITING:
+                since = self._coordinator.clock()
+            self._set_waiting_since(id, since)
 
     def _clear_wait(self, id: str) -> None:
         self._set_waiting_since(id, NOT_WAITING)

@@ -144,18 +144,15 @@ def prune(records: Records) -> None:
 
     # The hosts of the earlier operations that have not succeeded, and that stay in the journal.
     hosts_with_failure: set[str] = set()
+
+    def is_needed_for_a_host(operation: OperationRecord) -> bool:
+        hosts_it_was_last_on = [name for name in operation.hosts if last_id_by_host[name] == operation.state.id]
+        return any(_is_needed_for_host(records, operation, name, hosts_with_failure) for name in hosts_it_was_last_on)
+
     for operation in operations:
-        if operation.state.id in expired_ids:
-            hosts_without_later_operation = [
-                name for name in operation.hosts if last_id_by_host[name] == operation.state.id
-            ]
-            if not any(
-                _is_needed_for_host(records, operation, name, hosts_with_failure)
-                for name in hosts_without_later_operation
-            ):
-                records.delete_operation(operation.state.id)
-                continue
-        if operation.state.status != "succeeded":
+        if operation.state.id in expired_ids and not is_needed_for_a_host(operation):
+            records.delete_operation(operation.state.id)
+        elif operation.state.status != "succeeded":
             hosts_with_failure.update(operation.hosts)
 
 

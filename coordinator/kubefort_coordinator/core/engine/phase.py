@@ -201,7 +201,8 @@ async def wait_concurrently(
             raise error
         wait_by_host[name] = error.message
 
-    if any(wait_by_host.values()):
+    is_any_host_waiting = any(wait_by_host.values())
+    if is_any_host_waiting:
         finished.update(name for name in names if not wait_by_host[name])
     else:
         finished.clear()

@@ -72,12 +72,14 @@ async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator
     for kind_name, step_arguments in steps.operations:
         kind = runner.kind(kind_name)
         # Only the first operation can be checked against the cluster as it is now. The others would be queued.
-        if not states:
+        is_first_operation = not states
+        if is_first_operation:
             state = await off_loop.run(partial(runner.begin, kind_name, step_arguments, dry_run=True))
         else:
             state = await _preview_queued(kind, step_arguments, coordinator, with_phases=planner.predictable)
 
-        # The first operation that drains may be queued, and its losses are confirmed now.
+        # Even a queued operation gets its live warnings if it is the first of its kind: it may be the first one that
+        # drains, and the operator confirms its losses now.
         is_first_of_its_kind = all(earlier.kind != kind_name for earlier in states)
         if planner.predictable or is_first_of_its_kind:
             state = with_live_warnings(state, await kind.preview.live_warnings(step_arguments, coordinator))

@@ -86,7 +86,8 @@ async def differences(states: AsyncIterator[OperationState]) -> AsyncIterator[tu
     previous: OperationState | None = None
     async for state in states:
         positions = [] if previous is None else changed_positions(previous.phases, state.phases)
-        if 0 < len(positions) < len(state.phases):
+        is_partly_changed = 0 < len(positions) < len(state.phases)
+        if is_partly_changed:
             changed_phases = tuple(state.phases[position] for position in positions)
             yield replace(state, phases=changed_phases), positions
         else:

@@ -223,7 +223,8 @@ class Runner:
         """Return the gate before the batch at which a rollout stopped, or None if there is none to pass again."""
         batch = stopped_at.batch or (stopped_at.host,)
         gates = [phase for phase in reached if phase.name == GATE]
-        if not gates or gates[-1].batch != batch:
+        has_own_gate = bool(gates) and gates[-1].batch == batch
+        if not has_own_gate:
             return None
         for name in batch:
             host = self._records.host(name)

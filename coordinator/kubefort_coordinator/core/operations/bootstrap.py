@@ -81,14 +81,18 @@ def phases(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[Pha
     for host in other_control_planes:
         sequence.append(StartControlPlane(host))
 
-    # Start the kubelets, and install the cluster's own objects.
+    # Install the cluster's own objects, and start the kubelets that need only the first API server, which is ready.
     sequence.append(ApplyObjects())
     sequence.append(StartNodes(hosts=(first, *workers)))
     sequence.append(ApplyCoreComponents())
+
+    # The kubelet of each other control-plane host connects to its own API server, which has been starting meanwhile.
+    # With `early`, it starts as soon as that server responds. RegisterNodes then waits for the server to be ready.
     if other_control_planes:
         sequence.append(StartNodes(hosts=other_control_planes, early=True))
     sequence.append(RegisterNodes(hosts=all_hosts, before_addons=bool(install_addons)))
     if other_control_planes:
+        # As after a join, check that cluster-info lists all control-plane hosts. Only outdated objects are written.
         sequence.append(ApplyObjects())
 
     if install_addons:
@@ -154,7 +158,9 @@ def _require_artifacts(arguments: BootstrapArguments, coordinator: Coordinator) 
     artifacts = coordinator.bundles.artifacts(version)
     components = components_of(CONTROL_PLANE)
     # A component is available only if the bundle has its image, even if systemd runs its binary.
-    available = {artifact.name for artifact in artifacts if artifact.kind == "image" or artifact.name not in components}
+    images = {artifact.name for artifact in artifacts if artifact.kind == "image"}
+    non_components = {artifact.name for artifact in artifacts if artifact.name not in components}
+    available = images | non_components
     missing = [name for name in NEEDED if name not in available]
     if missing:
         raise Refused(f"bundle {version} is missing {', '.join(missing)}", "recreate it with `kfctl bundle create`")

@@ -152,6 +152,7 @@ class RemoveEtcdMember(Phase):
 
         other_hosts = _other_etcd_hosts(coordinator, self.host)
         if not other_hosts:
+            # No other host has an etcd member, and etcd cannot remove its last one.
             if host.etcd is not None and not self.force:
                 self._require_last_host(coordinator)
             return DONE
@@ -453,7 +454,9 @@ def _require_not_last_of_role(host: HostRecord, coordinator: Coordinator, *, for
     control_plane_runs_workloads = coordinator.records.require_cluster().cluster.control_plane_workloads
     if force or host.role == CONTROL_PLANE or control_plane_runs_workloads:
         return
-    if not any(member.role == host.role or member.untainted for member in other_hosts):
+    # `host` is a worker here. A control-plane host runs workloads only if it is untainted.
+    can_another_run_workloads = any(member.role == host.role or member.untainted for member in other_hosts)
+    if not can_another_run_workloads:
         raise Refused(
             f"cannot remove {host.name}: it is the last worker, and only pods that tolerate the control-plane taint "
             "could be scheduled",
@@ -510,6 +513,7 @@ async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> 
         message = f'the API endpoint is the address of {name}; afterwards, apply `endpoint: ""`'
         of_removal.append(Loss("service", message))
 
+    # DrainHost skips a host that is offline if the reset is forced.
     if arguments.drain is None or (arguments.force and _is_offline(coordinator, name)):
         return tuple(of_removal)
     settings = arguments.drain.for_repair(is_repair=arguments.force)
@@ -555,7 +559,9 @@ def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     if host is None or host.stage == "absent":
         return "none"
     done_phases = {phase.name for phase in stopped.state.phases if phase.status == "done"}
-    if RemoveEtcdMember.name in done_phases and host.etcd is not None:
+    # RemoveEtcdMember leaves `host.etcd` in the record, so that shows whether there was a member to remove.
+    has_lost_etcd_member = RemoveEtcdMember.name in done_phases and host.etcd is not None
+    if has_lost_etcd_member:
         return "none"
 
     was_thought_lost = bool(stopped.arguments.get("force") or stopped.arguments.get("successor"))

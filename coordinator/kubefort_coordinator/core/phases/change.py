@@ -168,7 +168,7 @@ class ChangeHosts(BatchPhase):
         if wait := await self.finish(coordinator, name):
             return wait
         if self.reverts:
-            coordinator.publisher.update_host(name, attempt=None)
+            coordinator.publisher.update_host(name, attempt=None)  # forget the values that a revert would restore
         return None
 
     def _attempt(self, host: HostRecord) -> Attempt | None:

@@ -115,14 +115,16 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> st
     elif keep and not record.keep:
         record = replace(record, keep=True)
         coordinator.publisher.update_host(name, cordon=record)
-    if is_cordoned is None or is_cordoned:
+    is_node_missing = is_cordoned is None
+    if is_node_missing or is_cordoned:
         return None
     try:
         await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": True}})
     except KubefortError as error:
         return error.message
     with coordinator.publisher.transaction():
-        # If the node was uncordoned during its drain, the pods that came meanwhile must leave too.
+        # If the node was uncordoned during its drain, the pods that came meanwhile must leave too. Without `start`,
+        # the drain lists the node's pods again.
         coordinator.publisher.update_host(name, cordon=replace(record, start=None))
         coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
     return None

@@ -68,8 +68,10 @@ class Eviction:
         Raises KubefortError if a pod must not be evicted, or if the drain has timed out and cannot go on. In a rollout,
         raises Paused for a timeout, or Postponed if another host can go first. For Unavailable, see `with_deadline`.
         """
-        if self._progress.kept_pods and not kept:
-            self.coordinator.timers.reset("drain", self.name)  # the uptime check has used up the time
+        are_kept_pods_released = self._progress.kept_pods and not kept
+        if are_kept_pods_released:
+            # The uptime check has used up the drain's time, so these pods get a timeout of their own.
+            self.coordinator.timers.reset("drain", self.name)
         self._progress.kept_pods = bool(kept)
         if wait := await self._wait_before_cordon():
             return wait
@@ -114,7 +116,8 @@ class Eviction:
         view = await reader.with_replicas(api, view)
         holds = drain.holds_before_cordon(view, self.name, self.settings)
         if not holds:
-            if progress.wait:  # the drain itself gets the full timeout
+            has_waited_before_cordon = bool(progress.wait)
+            if has_waited_before_cordon:  # the drain itself gets the full timeout
                 self.coordinator.timers.reset("drain", self.name)
             progress.wait = None
             return None
@@ -193,6 +196,7 @@ class Eviction:
         if has_removed_pods:
             self.coordinator.timers.reset("drain-overtime", self.name)
             waits += [f"pod {pod.full_name} to terminate" for pod in decision.remove if pod.uid not in progress.refused]
+        # A drain that stops at its timeout does so even while it makes progress. The others go on while pods leave.
         if not has_removed_pods or self.settings.on_timeout == "stop":
             await self._check_deadlines(view, decision, [refusal.pod for refusal in refusals], waits)
         return self._retry_later(waits)
@@ -254,7 +258,8 @@ class Eviction:
         are_all_blocked = len(blocked_pods) == len(decision.remove) + len(decision.holds)
         missing_node = await self._missing_node_reason(view, blocked_pods) if are_all_blocked else None
         missing_for_s = self.coordinator.timers.elapsed("no-node", self.name, active=missing_node is not None)
-        # This is the second half of NO_NODE_TIMEOUT_S. `_missing_node_reason` returns None during the first.
+        # NO_NODE_TIMEOUT_S has two halves. `_missing_node_reason` returns None during the first. The node must then be
+        # missing throughout the second, which gives the scheduler time to notice what has changed.
         if missing_for_s >= NO_NODE_TIMEOUT_S / 2:
             message = f"{missing_node}, so there is no use in waiting for {_summarize(waits)}"
             advice = "add or uncordon a node"
@@ -292,6 +297,7 @@ class Eviction:
         """Start the timeout again if a workload that holds the drain has a new ready pod, as in its rolling update."""
         progress = self._progress
         newest = drain.newest_ready_pod(view, held)
+        # Unlike the timer "drain", this one is not started again below. It limits how far the drain is extended.
         total_s = self.coordinator.timers.elapsed("long-drain", self.name)
         if newest is None:
             return
@@ -311,7 +317,8 @@ class Eviction:
         """
         if self._elapsed_s < NO_NODE_TIMEOUT_S / 2:
             return None
-        if self.settings.on_timeout != "stop" or self.settings.timeout_s > DRAIN_TIMEOUT_S:
+        is_timeout_raised = self.settings.timeout_s > DRAIN_TIMEOUT_S
+        if self.settings.on_timeout != "stop" or is_timeout_raised:
             return None
         if await cordon.is_only_node(self.coordinator):
             return "the cluster has no other node"

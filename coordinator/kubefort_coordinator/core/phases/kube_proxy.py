@@ -69,20 +69,22 @@ class DaemonSetPace:
         wanted = status.get("desiredNumberScheduled", 0)
         updated = status.get("updatedNumberScheduled", 0)
 
-        count = 1
+        new_max_unavailable = 1
         has_pods_to_replace = updated < wanted - len(self.down)
         if has_pods_to_replace:
             # The pod of a host that is off is both outdated and unavailable, so `unfinished` counts it twice.
             updated_and_available = wanted - unfinished + len(self.down)
             ceiling = min(_rollout_limit(coordinator, max_unavailable), updated_and_available)
-            if ceiling > max(1, len(self.synced)):
-                await self.confirm_syncs(coordinator, min(updated, AT_ONCE))
+            # Replace as many pods at once as have synced their rules: at least one, and at most `ceiling`.
+            can_speed_up = ceiling > max(1, len(self.synced))
+            if can_speed_up:
+                await self.confirm_syncs(coordinator, min(updated, AT_ONCE))  # this adds to `self.synced`
             pace = max(1, min(ceiling, len(self.synced)))
-            count = pace + len(self.down)
+            new_max_unavailable = pace + len(self.down)  # the pods of hosts that are off use up maxUnavailable
 
-        if count != self.applied:
-            await _apply_max_unavailable(coordinator, count)
-            self.applied = count
+        if new_max_unavailable != self.applied:
+            await _apply_max_unavailable(coordinator, new_max_unavailable)
+            self.applied = new_max_unavailable
 
     async def confirm_syncs(self, coordinator: Coordinator, pod_count: int) -> list[str]:
         """Ask the hosts of the `pod_count` newest pods whether kube-proxy has synced, and add those to `synced`.
@@ -202,7 +204,7 @@ class UpdateKubeProxy(Phase):
             coordinator.timers.reset("kube-proxy", "")
         installed = self._installed[0]
         if _was_refused(coordinator):
-            return installed
+            return installed  # the DaemonSet has not changed, so there is no rollout to wait for
         outcome = await self._roll_out(coordinator)
         if isinstance(outcome, Done):
             return Done(f"{installed.warnings}\n{outcome.warnings}".strip())

@@ -164,7 +164,9 @@ class RegisterNodes(Phase):
             cluster=coordinator.publisher.spec(host.name).cluster,
             registering=not self.keep_taints,
         )
-        if patch_for(node_object) and host.name not in self._warnings:
+        needs_update = bool(patch_for(node_object))
+        was_refused = host.name in self._warnings
+        if needs_update and not was_refused:
             done = await writes.send(coordinator, [writes.of_node(host.name, patch_for)], is_repair=self.is_repair)
             if done.warnings:
                 self._warnings[host.name] = done.warnings

@@ -145,8 +145,10 @@ async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) ->
         if changed_hosts:
             visited = set(pods_gate.stakes(coordinator).visited)
             changed_by_this_rollout = [host for host in changed_hosts if host in visited]
+            # Until this rollout has changed a host, watch those of an earlier one. They cannot end the role's checks.
             check.can_prove = bool(changed_by_this_rollout)
-            await _update_check(coordinator, check, baseline, changed_by_this_rollout or changed_hosts, settings)
+            watched_hosts = changed_by_this_rollout or changed_hosts
+            await _update_check(coordinator, check, baseline, watched_hosts, settings)
         check.is_due = bool(changed_hosts)
         now = coordinator.monotonic()
         check.next_poll = now + max(POLL_INTERVAL_S, POLL_REST_FACTOR * (now - began))

@@ -98,8 +98,8 @@ class HandOverVirtualIP(Phase):
             # Let the previously drained host announce the address again. It may be the only other one.
             coordinator.publisher.update_cluster(drained_api_server="")
             blockers = [vip.not_announcing(coordinator, name) for name in other_hosts]
-            # No other host announces the address yet. The message below gives the first host's reason.
-            if all(blockers):
+            no_other_host_announces = all(blockers)
+            if no_other_host_announces:
                 if not vip.exports(coordinator, self.host):
                     return DONE  # Nothing is lost, and this may be the change that repairs BGP.
                 return Wait(f"another host to announce the virtual IP ({blockers[0]})", 1.0)

@@ -146,10 +146,11 @@ async def send(coordinator: Coordinator, writes: Iterable[Write], *, is_repair: 
     for write in writes:
         if not is_repair:
             await _write_or_raise(api, write)
+            written.append(write.target)
         elif refusal := await _try_write(api, write):
             refusals[write.target] = refusal
-            continue
-        written.append(write.target)
+        else:
+            written.append(write.target)
     _record_refused_writes(coordinator, written, refusals)
     if not refusals:
         return Done()

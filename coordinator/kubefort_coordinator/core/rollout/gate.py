@@ -119,8 +119,8 @@ class CheckCluster(Phase):
     )
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        # What each check waits for, or None if it has passed.
         """Check the hosts, and the cluster's conditions only once those are healthy. Keep a baseline that exists."""
+        # What each check waits for, or None if it has passed.
         waits: list[str | None] = []
         if "nodes" not in self.ignored:
             waits = [
@@ -159,7 +159,8 @@ class RecordProblems(Phase):
         problems, first_batch = await asyncio.gather(
             health_gates.measure_problems(coordinator, self.ignored), self._try_to_begin_first_batch(coordinator)
         )
-        if first_batch is None and "pods" not in self.ignored:
+        are_pods_unread = first_batch is None  # the API server did not answer
+        if are_pods_unread and "pods" not in self.ignored:
             problems = replace(problems, unmeasured=tuple(sorted((*problems.unmeasured, "pods"))))
         _update_rollout_record(coordinator, tolerated_problems=problems)
 
@@ -328,7 +329,8 @@ class HealthGate(Phase):
     async def _open(self, coordinator: Coordinator) -> Done:
         """Let the next batch begin, or end the rollout."""
         view = self.watch.view
-        if not self.hosts:
+        is_final_gate = not self.hosts
+        if is_final_gate:
             warnings = await self._concentrated_workloads(coordinator, view)
             done = Done("\n".join(warnings)) if warnings else DONE
             pods_gate.forget(coordinator)
@@ -430,7 +432,8 @@ class HealthGate(Phase):
         waits_by_workload = await pods_gate.waits(coordinator, watch.view, self.hosts)
         waits = list(waits_by_workload.values())
         if not waits:
-            if watch.healthy_since is None:
+            is_soaking = watch.healthy_since is not None
+            if not is_soaking:  # the pods have just recovered
                 pods_gate.note_recovered(coordinator, watch.view)
             return None
         if watch.fewest_workloads is None:
@@ -456,6 +459,7 @@ class HealthGate(Phase):
         # The soak is measured between the starts of two requests for metrics, whatever their latency.
         watch.last_healthy = coordinator.monotonic()
         if watch.healthy_since is None:
+            # The soak begins. After a restart of the coordinator, the time that the journal has recorded counts too.
             running = pods_gate.running_rollout(coordinator)
             journalled_soak_s = running.soaked_s if running else 0.0
             watch.healthy_since = watch.last_healthy - journalled_soak_s
@@ -469,5 +473,5 @@ class HealthGate(Phase):
         requests = await health_gates.requests(coordinator)
         wait = health_gates.errors_blocker(requests, watch.requests, self._baseline(coordinator))
         if wait:
-            watch.healthy_since = None
+            watch.healthy_since = None  # too many requests have failed, so the soak starts again
         return wait

@@ -211,7 +211,8 @@ class _GatePlanner:
             # Nothing has changed yet, so only the operator's own conditions apply.
             if not settings.windows and not settings.command:
                 return None
-            settings = msgspec.structs.replace(settings, settle_s=0.0, ignored=get_args(GateName))
+            all_health_checks = get_args(GateName)
+            settings = msgspec.structs.replace(settings, settle_s=0.0, ignored=all_health_checks)
         return HealthGate(
             hosts=batch, settings=settings, previous=previous, tolerant=True, next_batch=self._next_batch(position)
         )
@@ -329,14 +330,15 @@ def _after_splits(
         if position is None:
             continue
         remaining = order[position:]
-        if group_of(remaining[0][0]) == _CONTROL_PLANE_GROUP:
+        first_host = remaining[0][0]
+        if group_of(first_host) == _CONTROL_PLANE_GROUP:
             remaining = _reorder_control_plane(remaining, split, group_of)
         else:
             size = largest if options.max_unavailable else _size_after(split, largest)
             remaining = _regroup(remaining, split, group_of, size, largest)
         order = order[:position] + remaining
         start = position
-    return [batch for batch in order if step(batch)]
+    return [batch for batch in order if step(batch)]  # a batch without phases has nothing to change
 
 
 def _find_batch(order: Sequence[Batch], step: Step, title: str, start: int) -> int | None:

@@ -46,8 +46,10 @@ def choose(
         candidates = list(islice(unblocked(placement, hosts, settings), size))
     else:
         candidates = _quickest_to_drain(placement, list(unblocked(placement, hosts, settings)), size)
-    if len(candidates) < 2:
-        return candidates or [hosts[0]]
+    if not candidates:  # every host is blocked, but one has to go
+        return [hosts[0]]
+    if len(candidates) == 1:
+        return candidates
     return _drainable_together(placement, candidates, is_size_fixed=is_size_fixed)
 
 
@@ -169,7 +171,8 @@ def _quickest_to_drain(placement: Placement, hosts: Sequence[str], size: int) ->
     if not candidates:
         candidates = list(hosts)
 
-    # Add the hosts that fit into a batch of `allowed_rounds`, and allow more rounds until the batch is full.
+    # A round is the time that a pod takes to start. `batch_rounds` has, for each budget, the rounds that the chosen
+    # hosts need. Add the hosts that fit into `allowed_rounds`, and allow more rounds until the batch is full.
     chosen = {candidates[0]}
     batch_rounds = rounds_by_host[candidates[0]].copy()
     allowed_rounds = 1

@@ -149,6 +149,7 @@ def decide(view: View, drain: NodeDrain) -> DrainDecision:
     newcomers = _newcomers(view, drain)
     if not drain.is_timed_out:
         decision.holds.extend(_hold_until_finished(pod) for pod in newcomers if finishes_alone(pod))
+    # The reboot or removal would end the newcomers too. Once the listed pods have left, a last ready one holds it up.
     if drain.ends_pods and not pods:
         decision.holds.extend(_last_pods_among(view, drain, newcomers))
     decision.holds.sort(key=lambda hold: hold.reason.value)
@@ -160,10 +161,13 @@ def _refusals_now(pods: Collection[PodView], drain: NodeDrain) -> list[str]:
     settings = drain.settings
     refusals = refusals_of(pods, settings)
     # Deleting at the timeout also ends the unfinished pods, which `refusals_of` has left out.
-    if drain.is_timed_out and settings.on_timeout == "delete" and not settings.delete_unmanaged_pods:
+    is_deleting = drain.is_timed_out and settings.on_timeout == "delete"
+    were_unfinished_left_out = not settings.delete_unmanaged_pods
+    if is_deleting and were_unfinished_left_out:
         for pod in pods:
-            refusal = _empty_dir_refusal(pod, settings) if finishes_alone(pod) else None
-            if refusal:
+            if not finishes_alone(pod):
+                continue
+            if refusal := _empty_dir_refusal(pod, settings):
                 refusals.append(refusal)
     return refusals
 

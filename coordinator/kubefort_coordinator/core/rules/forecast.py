@@ -130,7 +130,7 @@ class _Rollout:
         for host in batch:
             self._drain(host)
         self._predict_reduced_capacity(before, batch)
-        if self._plan.gate is not None:
+        if self._plan.gate is not None:  # a plan without a gate only drains, and its hosts stay cordoned
             self._placement.cordoned = originally_cordoned
             self._unchanged_hosts.difference_update(batch)
             competitors = self._schedule_pending_pods()
@@ -141,10 +141,12 @@ class _Rollout:
     def _drain(self, host: str) -> None:
         """Simulate the drain of a host, and add a prediction for each thing that would stop it.
 
-        Pods are removed for as long as that changes anything. Each time that it does not, the first of these
-        applies: the clock jumps to half the timeout; the downtime of held last ready pods is predicted and then
-        allowed, which releases them; refusals by budgets are predicted and the clock jumps to the timeout, after
-        which pods are deleted; the drain ends.
+        Pods are removed for as long as that changes anything. Each time that it does not, the first of these applies:
+
+        1. The clock jumps to half the timeout.
+        2. The downtime of held last ready pods is predicted and then allowed, which releases them.
+        3. Refusals by budgets are predicted, and the clock jumps to the timeout, after which pods are deleted.
+        4. The drain ends.
         """
         timeout_s = self._settings.timeout_s
         start = drain.begin(self._placement.view_around([host]), host)
@@ -168,7 +170,7 @@ class _Rollout:
                 elapsed_s = timeout_s / 2  # the waits that only spare downtime have ended
             elif last_pods:
                 for pod in last_pods:
-                    self._predict_downtime(pod)
+                    self._predict_downtime(pod)  # this also allows the downtime, so the next pass removes the pod
             elif not node_drain.is_timed_out:
                 for pod in decision.remove:
                     self._predict_budget_refusal(pod, refused[pod.uid])
@@ -180,6 +182,7 @@ class _Rollout:
         """Evict or delete pods, and add those that stay to `refused`. Return whether anything has changed."""
         has_changed = False
         # The evictions are sent at once, so a pod that cannot move may be the one that gets a shared budget.
+        # Assume the worst: such pods go first.
         for pod in sorted(pods, key=self._returns_its_budget):
             budget = self._refusing_budget(pod)
             is_refused = budget is not None or pod.uid in self._plan.refused_evictions

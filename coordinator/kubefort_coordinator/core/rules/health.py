@@ -223,10 +223,10 @@ def after_boot(view: View, baseline: WorkloadBaseline) -> WorkloadBaseline:
     entries = 0
     for host in reversed(baseline.changed):  # if not all hosts fit, the latest are kept
         restarts = baseline.changed[host]
-        if restarts is None:
+        if restarts is None:  # the host was booting, so its restarts are counted now
             pods = (pod for pod in view.pods_on(host) if digest(pod.owner) in baseline.stable)
             restarts = {pod.uid: pod.restarts for pod in pods if pod.restarts > 0}
-        entries += 1 + len(restarts)
+        entries += 1 + len(restarts)  # one for the host, and one for each pod
         if entries > MAX_BOOT_ENTRIES:
             break
         changed[host] = restarts
@@ -349,11 +349,12 @@ def _wanted_pods(view: View, stake: Stake) -> int:
     """Return how many pods a controller wants, apart from those that were broken or that a user's update replaced."""
     state = view.owners.get(stake.owner)
     existing = len(view.by_owner.get(stake.owner, ()))
-    if state is None:
+    if state is None:  # the controller is gone, so nothing replaces its pods
         return existing
     if state.wanted is None:  # a custom kind may have had no time to replace the displaced pods
         return existing + stake.displaced if stake.keeps_running else existing
-    if stake.owner in OWN:
+    is_managed_by_kubefort = stake.owner in OWN
+    if is_managed_by_kubefort:  # its update is the rollout's own, and not a user's
         return state.wanted
     # A StatefulSet that is scaled down keeps its first pods, even if they are broken.
     old_pods = [pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest]
@@ -377,7 +378,8 @@ def restarted_pods(view: View, baseline: WorkloadBaseline, batch: Collection[str
     """
     pods = []
     for host, restarts_at_boot in baseline.changed.items():
-        if restarts_at_boot is None or host in batch:
+        is_booting = restarts_at_boot is None
+        if is_booting or host in batch:
             continue
         for pod in view.pods_on(host):
             restarts = _restarts_since_boot(baseline, pod)

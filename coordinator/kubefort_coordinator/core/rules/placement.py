@@ -210,7 +210,7 @@ class Placement:
 
         def is_admitted(node: NodeView) -> bool:
             if not self._charge_comparisons(pod, cost):
-                return True
+                return True  # the namespace has used up MAX_WORK, so the rule is skipped
             return scheduling.admits(constraints.node_rules, node.labels, node.taints, node.name)
 
         filters: list[NodeFilter] = [self._volume_filter(pod), is_admitted]
@@ -262,7 +262,10 @@ class Placement:
         """Return the filter for one TopologySpreadConstraint. It accepts every node if that cannot be evaluated."""
         key = rule.get("topologyKey", "")
         counts = self._count_by_domain(pod, rule)
-        if counts is None or not self._charge_comparisons(pod, len(self._nodes) * _cost(pod.constraints.node_rules)):
+        if counts is None:
+            return lambda node: True
+        is_affordable = self._charge_comparisons(pod, len(self._nodes) * _cost(pod.constraints.node_rules))
+        if not is_affordable:
             return lambda node: True
 
         domains = self._eligible_domains(pod, rule)

@@ -153,7 +153,8 @@ async def with_replicas(api: KubernetesClient, view: View) -> View:
             unread[workload] = _describe_failure(error)
         state = None if controller is None else parse_owner(workload, controller)
         states[workload] = state
-        if state is not None and state.wanted is not None and state.wanted < 2:
+        wants_at_most_one_pod = state is not None and state.wanted is not None and state.wanted < 2
+        if wants_at_most_one_pod:
             return  # the rule of the last ready pod does not apply, so its other pods do not matter
         async for page in api.pages("Pod", workload.namespace, labels=_label_selector(workload, controller)):
             for pod_object in page:

@@ -174,6 +174,7 @@ class AuditLog:
         quota = KEPT[bucket.partition("/")[0]]
         with store.transaction():
             if store.get(_BUCKETS, bucket) is None:
+                # Only a new bucket makes their number grow, so prune once for every _PRUNE_INTERVAL new ones.
                 if next(self._new_buckets) % _PRUNE_INTERVAL == 0:
                     self._prune_removed_hosts()
                 store.put(_BUCKETS, bucket, b"{}")

@@ -194,7 +194,7 @@ async def _download_manifest(url: str, proxy_url: str | None) -> bytes:
             async for chunk in response.aiter_raw():
                 body += chunk
                 if len(body) > addons.MAX_BYTES:
-                    break
+                    break  # `archive` refuses a body of this size
     except httpx.HTTPError as error:
         raise Unavailable(f"{url}: {describe(error)}") from error
     return body
@@ -229,6 +229,7 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
     if not is_unchanged:
         record = await _with_release_objects(api, record, history)
         await _upgrade(coordinator, api, addon, record=record, history=history, chart=chart)
+        # The upgrade has added a revision and stored a new record, so read both again.
         history = await releases.history(api, record.namespace, record.name)
         record = content.record_of(coordinator, addon)
 
@@ -239,6 +240,7 @@ async def install(coordinator: Coordinator, addon: Addon) -> None:
         record = replace(record, release=replace(record.release, revision=latest.uid))
     ADDON_TABLE.put(coordinator.records, record)
     if is_unchanged:
+        # helm has not run, so create the objects that were deleted since.
         await recreate(api, record, await inventory.missing(api, record))
 
 
@@ -372,7 +374,8 @@ async def _run_helm_upgrade(
         has_failed_over = api.server != server
         if has_failed_over:
             raise Unavailable(f"the API server at {server} stopped responding while helm ran") from error
-        if unserved and not history:
+        is_first_installation = not history
+        if unserved and is_first_installation:
             # Helm 4 does not wait for the CRDs that it has just created (helm#32671). NotServed is retried.
             raise NotServed(error.message) from error
         if unserved:

@@ -57,7 +57,8 @@ async def check(coordinator: Coordinator, api: KubernetesClient) -> None:
         problem = None
         if record.applied:
             problem = (await compare(api, record)).problem
-        if not problem and not record.from_backup:
+        has_result_to_record = problem or record.from_backup
+        if not has_result_to_record:
             continue
         if content.record_of(coordinator, addon) != record:
             continue  # it was being installed meanwhile, so the comparison is out of date
@@ -133,7 +134,8 @@ async def only_missing(coordinator: Coordinator, api: KubernetesClient, addon: A
     if not content.is_applied(coordinator.records.require_cluster().cluster, addon, record):
         return None
     drift = await compare(api, record)
-    if drift.problem and not drift.missing:
+    has_other_problem = drift.problem and not drift.missing  # such as a failed release, or modified objects
+    if has_other_problem:
         return None
     return drift.missing
 
@@ -234,6 +236,7 @@ async def repair_due(coordinator: Coordinator) -> AddonArguments | None:
         return None
 
     _restart_check_timer(coordinator)
+    # Check even if no repair may start, because the reported problems come from this check.
     await refresh(coordinator)
     if should_back_off:
         return None

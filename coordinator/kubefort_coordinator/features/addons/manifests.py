@@ -96,13 +96,13 @@ async def _require_no_foreign_objects(
 async def _object_refs(coordinator: Coordinator, api: KubernetesClient, addon: Addon) -> list[ObjectRef]:
     """Return a reference for each object of the manifests, in their order."""
     # The API server may not know these kinds yet, so their scope comes from their CRDs.
-    is_namespaced = _custom_kinds(coordinator, addon)
+    is_namespaced_by_custom_kind = _custom_kinds(coordinator, addon)
     refs: list[ObjectRef] = []
     for object_ in content.objects(coordinator, addon):
         group_kind = _group_kind(object_)
-        if group_kind not in is_namespaced:
+        if group_kind not in is_namespaced_by_custom_kind:
             namespace = await inventory.namespace_of(api, object_, addon.namespace)
-        elif is_namespaced[group_kind]:
+        elif is_namespaced_by_custom_kind[group_kind]:
             namespace = str(object_["metadata"].get("namespace") or addon.namespace)
         else:
             namespace = ""
@@ -184,6 +184,7 @@ class _ManifestApplier:
         if is_ours:
             obsolete.update((RELEASE_NAME, RELEASE_NAMESPACE))
         if POLICY in wanted["metadata"]["annotations"]:
+            # SHIELDED says that Kubefort has set the resource policy. Now the manifest sets it, so pruning must obey.
             obsolete.add(SHIELDED)
         removals = {key: None for key in inventory.annotations_of(live) if key in obsolete}
         if removals:

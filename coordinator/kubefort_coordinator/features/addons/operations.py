@@ -156,7 +156,8 @@ class CheckModules(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         loaded_modules = named_addons.modules(coordinator.records.require_cluster().cluster.addons)
         new_modules = tuple(name for name in _needed_modules(self.arguments) if name not in loaded_modules)
-        modules_by_host = {host.name: new_modules for host in coordinator.hosts.members() if new_modules}
+        members = coordinator.hosts.members()
+        modules_by_host = {host.name: new_modules for host in members} if new_modules else {}
         results = await preflight.of_settings(coordinator, "Module", modules_by_host)
         # A result named just "Module" is the warning that a host did not answer. Any other one is about a module, and
         # counts whatever its severity, also on a host that ignores preflight errors.

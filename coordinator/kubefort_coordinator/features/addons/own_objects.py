@@ -137,6 +137,7 @@ async def check(coordinator: Coordinator, api: KubernetesClient, *, permissions:
     live_metadata = await _read_metadata(api, refs)
     existing = {ref: live for ref, live in live_metadata.items() if live}
 
+    # An object counts as missing only if it is recorded, which shows that it has existed.
     recorded = coordinator.records.require_cluster().core_objects
     unrecorded = [ref for ref in existing if str(ref) not in recorded]
     if unrecorded:
@@ -144,11 +145,13 @@ async def check(coordinator: Coordinator, api: KubernetesClient, *, permissions:
     state.missing = tuple(ref for ref in refs if live_metadata[ref] is None and str(ref) in recorded)
 
     versions = {ref: live.get("generation") or live.get("resourceVersion") for ref, live in existing.items()}
-    if COREFILE in versions and versions[COREFILE] != state.versions.get(COREFILE):
+    is_corefile_new_or_changed = COREFILE in versions and versions[COREFILE] != state.versions.get(COREFILE)
+    if is_corefile_new_or_changed:
         config_map = await api.get(COREFILE.kind, COREFILE.name, COREFILE.namespace)
         if config_map and config_map.get("data"):
             state.corefile = config_map["data"]
-    if any(ref in state.versions and state.versions[ref] != version for ref, version in versions.items()):
+    was_any_edited = any(ref in state.versions and state.versions[ref] != version for ref, version in versions.items())
+    if was_any_edited:
         state.edits += 1
     state.versions.update(versions)
 

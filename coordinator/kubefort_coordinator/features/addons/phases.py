@@ -304,13 +304,17 @@ class PutBackObjects(Phase):
         return title
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        is_requested_by_operator = self.permissions  # an unattended repair never grants permissions
         try:
-            await own_objects.check(coordinator, coordinator.kubernetes())
-            refs = coordinator.memory(CoreObjects).missing if self.permissions else own_objects.repairable(coordinator)
+            await own_objects.check(coordinator, coordinator.kubernetes())  # updates CoreObjects.missing
+            if is_requested_by_operator:
+                refs = coordinator.memory(CoreObjects).missing
+            else:
+                refs = own_objects.repairable(coordinator)
             await own_objects.put_back(coordinator, refs)
         except KubefortError as error:
-            if self.permissions:
-                raise  # an operator has asked for this, and is waiting for the result
+            if is_requested_by_operator:
+                raise  # the operator is waiting for the result
             coordinator.events.record(
                 "", "AddonRepairFailed", f"cannot put back objects: {error.message}", warning=True
             )

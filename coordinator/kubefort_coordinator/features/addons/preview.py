@@ -84,7 +84,7 @@ class _AddonPreview:
         listed = [content.record_of(self.coordinator, addon) for addon in cluster.all_addons]
         for addon, record in zip(cluster.all_addons, listed, strict=True):
             try:
-                await self._preview_addon(addon, record)
+                await self._preview_addon(addon, record)  # also fills `future_objects`
             except KubefortError as error:
                 reason = content.without_secrets(self.coordinator, addon, error.message)
                 raise KubefortError(f"add-on {addon.name}: {reason}") from None
@@ -95,7 +95,8 @@ class _AddonPreview:
             for identity in self.future_objects[record.key]:
                 claims[identity] = record
         for record in content.removed(self.coordinator, cluster.all_addons):
-            await self._preview_pruning(await charts.refreshed(self.api, record), claims, is_removed=True)
+            refreshed_record = await charts.refreshed(self.api, record)
+            await self._preview_pruning(refreshed_record, claims, is_removed=True)
         for record in reversed(listed):
             await self._preview_pruning(record, claims, is_removed=False)
 

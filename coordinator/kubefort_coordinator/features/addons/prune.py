@@ -84,14 +84,15 @@ async def decide(
         if live is None:
             continue
         release_key = inventory.release_of(live)
-        if release_key == record.key and record.release is None:
-            continue  # someone else has installed a release with this name
+        is_in_foreign_release_of_same_name = release_key == record.key and record.release is None
+        if is_in_foreign_release_of_same_name:
+            continue  # the add-on has installed no release, so someone else has
         if inventory.is_ours(coordinator.records, live):
             if inventory.holds_data(ref) or inventory.is_kept(live):
                 decision.kept.append(ref)
             else:
                 decision.to_delete.append(ref)
-        elif release_key is not None and release_key != record.key:
+        elif release_key is not None and release_key != record.key:  # another release has taken it over
             decision.moved.append(ref)
     return decision
 

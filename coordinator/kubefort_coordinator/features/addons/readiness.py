@@ -150,7 +150,8 @@ async def check(
     if ready >= wanted and not has_unavailable_pods:
         return AddonState(addon, ready)
     is_daemon_set = addon.kind == "DaemonSet"
-    if node and not is_daemon_set and ready > 0:
+    has_what_node_needs = node and not is_daemon_set and ready > 0  # a ready pod on any host serves it
+    if has_what_node_needs:
         return AddonState(addon, ready)
 
     only_on_node = node if is_daemon_set else None
@@ -244,7 +245,8 @@ def _unready_pods_finding(
     reason = worst_fault.reason if worst_fault else findings.ADDON_NOT_READY
     faults = [worst_fault, *other_faults] if worst_fault else other_faults
     is_failing = reason in (findings.ADDON_CRASH_LOOP, findings.ADDON_CANNOT_START)
-    is_error = is_failing or ready == 0 or addon.min_ready_pods > 0
+    needs_every_pod = addon.min_ready_pods > 0  # as the enforcer of network policies does
+    is_error = is_failing or ready == 0 or needs_every_pod
     return reason.report(
         f"{addon} has {ready} of {wanted} pods ready",
         "\n".join(f"pod {fault.pod}: {fault.state}" for fault in faults),

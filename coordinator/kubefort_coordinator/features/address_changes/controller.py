@@ -92,9 +92,11 @@ async def annotate_nodes(coordinator: Coordinator, address_on_node: dict[str, st
     """
     settings = coordinator.records.settings()
     for host in coordinator.hosts.members():
-        if not host.joined and not settings.moved:
+        may_know_only_an_old_address = host.joined or settings.moved
+        if not may_know_only_an_old_address:
             continue
-        if address_on_node.get(host.name) != settings.address and coordinator.sessions.is_overdue(host.name):
+        is_annotated = address_on_node.get(host.name) == settings.address
+        if not is_annotated and coordinator.sessions.is_overdue(host.name):
             patch = {"metadata": {"annotations": {COORDINATOR_ADDRESS: settings.address}}}
             with contextlib.suppress(ApiError):  # the Node was deleted
                 await coordinator.kubernetes().patch_node(host.name, patch)

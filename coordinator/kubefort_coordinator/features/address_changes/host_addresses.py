@@ -123,7 +123,8 @@ def with_address(coordinator: Coordinator, host: HostRecord, address: str) -> Ho
         return replace(host, left_behind=False) if is_unchanged else moved
 
     # The old address is remembered while the host still has it, or while etcd may still know the host by it.
-    if host.address in usable or host.role == CONTROL_PLANE:
+    still_has_old_address = host.address in usable
+    if still_has_old_address or host.role == CONTROL_PLANE:
         old_addresses = dict.fromkeys((*host.previous_addresses, host.address))
         moved = replace(moved, previous_addresses=tuple(old for old in old_addresses if old != primary))
     return moved
@@ -267,7 +268,8 @@ def _unreachable_subnets(coordinator: Coordinator, moved: Sequence[HostRecord], 
         new_subnet = network_of(host.address, facts.networks) or host.address
         agent_source = coordinator.sessions.session(host.name).source
         reachable = chain((old.address, agent_source), _addresses_of_other_hosts(coordinator, host.name))
-        if not any(parse_address(address) and network_of(address, [new_subnet]) for address in reachable):
+        is_subnet_reachable = any(parse_address(address) and network_of(address, [new_subnet]) for address in reachable)
+        if not is_subnet_reachable:
             yield (
                 f"no other host is on the subnet of {host.address}, and the agent on {host.name} does not connect from "
                 "there; route to the other hosts through that subnet, and restart kubefort-agent"
@@ -296,7 +298,8 @@ def split_control_plane(
     for peer in coordinator.hosts.control_planes():
         peer_facts = coordinator.sessions.facts_of(peer.name)
         is_away = peer.left_behind or peer.name in skipped or has_lost_address(coordinator, peer)
-        if peer_facts is None or (is_away and peer.name not in new_addresses):
+        stays_away = is_away and peer.name not in new_addresses  # a new address would bring it back
+        if peer_facts is None or stays_away:
             continue
         peer_address = new_addresses.get(peer.name, peer.address)
         if not network_of(peer_address, peer_facts.networks):

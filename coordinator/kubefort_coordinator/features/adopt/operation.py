@@ -110,14 +110,15 @@ class KeepKubeletSettings(Phase):
         hint = "change the host's kubelet, then re-run `kfctl adopt`"
         common_fields = adopted.kubelet_fields(self.common)
         try:
-            settings = adopted.host_kubelet(common_fields, files, host.address)
+            running_settings = adopted.host_kubelet(common_fields, files, host.address)
         except InvalidInput as error:
             raise Refused(f"cannot adopt {host.name}: {error.message}", hint) from error
-        running_config = for_host(replace(record.cluster, kubelet=common_fields), settings)
+        running_config = for_host(replace(record.cluster, kubelet=common_fields), running_settings)
 
+        settings = running_settings
         if entry := record.entry(host.name):
-            fields = combined(settings.fields, entry.kubelet)
-            settings = HostKubelet(fields, {**settings.flags, **entry.kubelet_extra_args})
+            fields = combined(running_settings.fields, entry.kubelet)
+            settings = HostKubelet(fields, {**running_settings.flags, **entry.kubelet_extra_args})
         errors = host_errors(record.cluster, host.role, settings)
         if not errors:
             planned_config = for_host(record.cluster, settings)
@@ -256,7 +257,9 @@ def check(arguments: AdoptArguments, coordinator: Coordinator) -> None:
     record = coordinator.records.cluster()
     hosts = coordinator.records.hosts()
     managed_hosts = [host for host in hosts if reaches(host, "prepared") and not coordinator.hosts.is_paused(host.name)]
-    if record is not None and (record.bootstrapped or not all(host.adopted for host in managed_hosts)):
+    # Only an unfinished adoption may have left a record of the cluster.
+    has_installed_hosts = not all(host.adopted for host in managed_hosts)
+    if record is not None and (record.bootstrapped or has_installed_hosts):
         raise Refused("this coordinator already manages a cluster", "run `kfctl status` to see it")
     if record is not None and managed_hosts and record.cluster != arguments.cluster:
         raise Refused(

@@ -96,11 +96,11 @@ def with_kept_sans(
     # Without an endpoint in the file, and without a virtual IP before or after, the API keeps its address.
     file_decides_addresses = file.complete and bool(file.endpoint or file.vip or cluster.vip)
     addresses_in_use = file_addresses if file_decides_addresses else current_addresses
-    unused = [name for name in kept if name not in addresses_in_use]
+    kept_but_unused = [name for name in kept if name not in addresses_in_use]
     file_sets_sans = file.complete or "certSans" in written
     kept_lines = []
-    if unused and file_sets_sans:
-        kept_lines.append(f"certSans {format_names(unused, _MAX_LISTED_NAMES)}: {reason}")
+    if kept_but_unused and file_sets_sans:
+        kept_lines.append(f"certSans {format_names(kept_but_unused, _MAX_LISTED_NAMES)}: {reason}")
     return replace(file, cert_sans=(*file.cert_sans, *kept)), kept_lines
 
 
@@ -194,6 +194,7 @@ def _removed_items(
         return
     has_plain_values = not isinstance(old[0], msgspec.Struct)  # all items have the same type
     if has_plain_values:
+        # In most lists, a replaced value is a change, so only a shorter list counts as a removal.
         if len(new) < len(old) or path in _KEY_LISTS:
             yield f"{path} ({len(changed_items)} of {len(old)})", changed_items
         return

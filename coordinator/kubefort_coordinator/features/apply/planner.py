@@ -100,7 +100,7 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     if target is None:
         _check_operations(operations, coordinator, None)
     elif missing_bundles:
-        operations = []
+        operations = []  # the upgrade cannot be planned without its bundles, and the other steps depend on its plan
         differences = [_describe_upgrade(cluster, target), *differences]
         names = ", ".join(missing_bundles)
         warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {names}")
@@ -152,6 +152,7 @@ def _resolve_file(arguments: ApplyArguments, cluster: Cluster, coordinator: Coor
 
     with_stored_addons = addon_files.with_stored(file, arguments.stored)
     removals = omissions.removals(running, with_stored_addons, written, view.secret_values(coordinator))
+    # The comparison looks only at the settings that a file writes, and a complete file counts as writing them all.
     every_key = complete.all_keys({**written, "hosts": file.hosts}, cluster)
     return _ResolvedFile(omissions.with_run_modes(file), every_key, warnings, removals=removals, kept=kept)
 
@@ -211,9 +212,8 @@ def _plan_addons(
     )
     changes.differences += differences
     to_install = [addon for addon in after_addons_operation.all_addons if addon.name in addon_arguments.install]
-    changes.operations.insert(
-        _index_for_addons(changes.operations, to_install, coordinator), ("addons", addon_arguments)
-    )
+    index = _index_for_addons(changes.operations, to_install, coordinator)
+    changes.operations.insert(index, ("addons", addon_arguments))
 
 
 def _with_rollout_options(operations: list[version.Step], arguments: ApplyArguments) -> list[version.Step]:

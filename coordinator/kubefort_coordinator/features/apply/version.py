@@ -49,7 +49,8 @@ def target(wanted: str, coordinator: Coordinator, awaited_bundles: Collection[st
     if upgrading_to and any(has_switched(coordinator, member.name) for member in members):
         reached = upgrading_to
     if sort_key(parse(pinned(version))) < sort_key(parse(reached)):
-        if record.upgrade is not None and newest_patch(wanted, [record.upgrade.old]):
+        wants_version_before_upgrade = record.upgrade is not None and newest_patch(wanted, [record.upgrade.old])
+        if wants_version_before_upgrade:
             hint = "run `kfctl upgrade rollback`, then apply the file again"
         else:
             hint = f"set kubernetesVersion: {reached}; `kfctl upgrade rollback` undoes only the last upgrade"

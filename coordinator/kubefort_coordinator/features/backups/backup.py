@@ -54,7 +54,8 @@ async def save(directory: Path, file: Path, secret: str) -> str | None:
                 encryption.encrypt_file(plain, encrypted, coordinator.pki.snapshot_key)
                 snapshot = EncryptedSnapshot(record, encrypted)
             except KubefortError as error:
-                if file.exists() and file.stat().st_size > 0:
+                would_overwrite_backup = file.exists() and file.stat().st_size > 0
+                if would_overwrite_backup:  # its etcd data may be newer than the fallback's
                     hint = f"{file} was kept; to save a backup without a new snapshot, choose another file name"
                     raise Refused(error.message, hint) from error
                 snapshot = _copy_newest_intact_snapshot(coordinator, encrypted)

@@ -174,7 +174,8 @@ async def _find_newer_snapshot(coordinator: Coordinator, etcd: EtcdClient) -> st
     marker = await etcd.entry(PREFIX + record.data_id)
     if marker is None:
         return None
-    # A marker that this process has renewed no longer tells where the data ended.
+    # The marker holds the time until which the data goes. Remember the first one that is read, because after this
+    # process has renewed it, it shows the present. Only a marker that another process has written replaces that time.
     is_from_another_process = marker.mod_revision > record.revision
     if not forgotten.data_until or is_from_another_process:
         forgotten.data_until = _sortable_time(marker.value.decode(errors="replace"))
@@ -208,7 +209,7 @@ async def require_expected(coordinator: Coordinator, etcd: EtcdClient) -> None:
 async def _compare_marker(record: ClusterRecord, etcd: EtcdClient) -> str | None:
     """Return how etcd's data differs from what the record expects, or None if it does not."""
     if record.newer_snapshot:
-        return record.data_problem or None
+        return record.data_problem or None  # this problem stays until an operator restores or accepts the data
     accepts_any_data = not record.data_id or not record.revision_time
     if accepts_any_data:
         return None

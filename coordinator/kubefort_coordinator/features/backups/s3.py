@@ -121,6 +121,7 @@ class Bucket:
             proxy_url = urlsplit(proxy_for(self.settings.endpoint, self.environment) or "")
             if not proxy_url.scheme:
                 return {}
+            # Reading `port` also raises ValueError if it is not a number, or is out of range.
             if proxy_url.scheme not in ("http", "https") or proxy_url.port == 0:
                 raise ValueError(proxy_url.scheme)
         except ValueError:

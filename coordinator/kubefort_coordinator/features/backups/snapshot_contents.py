@@ -123,7 +123,8 @@ def _current_values(file: BinaryIO) -> dict[bytes, bytes]:
     values: dict[bytes, bytes] = {}
     for revision, encoded in _BoltFile(file).bucket(b"key"):
         entry = KeyValue.FromString(encoded)
-        if len(revision) == _TOMBSTONE_LENGTH:
+        is_deletion = len(revision) == _TOMBSTONE_LENGTH  # etcd appends one byte to the revision of a deletion
+        if is_deletion:
             values.pop(entry.key, None)
         elif entry.key.startswith(_SECRETS):
             values[entry.key] = entry.value[:_SECRET_START_BYTES]

@@ -47,6 +47,7 @@ async def save(chunks: AsyncIterator[bytes], target: Path) -> int:
                 tail = tail[-_DIGEST_SIZE:]
             writer.flush()
             await asyncio.to_thread(os.fsync, writer.fileno())
+        # The database consists of whole blocks, so the bytes that are left over are the digest.
         ends_with_digest = size % _BLOCK_SIZE == _DIGEST_SIZE
         if not ends_with_digest or digest.digest() != tail:
             raise KubefortError("the etcd snapshot is damaged: its checksum does not match", "try again")

@@ -496,7 +496,8 @@ async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> No
             f"choose another name, or run `kfctl etcd snapshot delete {new.name}` first",
         )
     file = directory(coordinator) / new.artifact.name
-    if existing is None and file.exists() and await asyncio.to_thread(files.sha256, file) != new.sha256:
+    is_file_without_record = existing is None and file.exists()
+    if is_file_without_record and await asyncio.to_thread(files.sha256, file) != new.sha256:
         files.set_aside(file, f"{new.name}-replaced{SNAPSHOT_SUFFIX}")
 
 

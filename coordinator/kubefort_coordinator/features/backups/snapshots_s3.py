@@ -150,6 +150,7 @@ async def upload(coordinator: Coordinator) -> None:
 
     records = SNAPSHOT_TABLE.all(coordinator.records)
     in_store = await stored(coordinator)
+    # The store's record of the last upload lets a later `compare` detect that etcd was rolled back.
     uploaded_names = [record.name for record in records if record.uploaded and not record.imported]
     has_new_upload = bool(uploaded_names) and uploaded_names[-1] != last_upload.snapshot
     if has_new_upload and not coordinator.records.require_cluster().data_problem:
@@ -266,34 +267,49 @@ async def download_backup(
     if receipt.exists():
         return document.decode(receipt.read_bytes(), LocalBackup, receipt.name)
 
-    bucket_name, _, prefix = url.removeprefix("s3://").strip("/").partition("/")
+    bucket_name, _, url_path = url.removeprefix("s3://").strip("/").partition("/")
     settings = S3(bucket_name, endpoint, os.environ.get("AWS_REGION", ""))
     store = Bucket(settings, directory="", credentials=None, environment=os.environ)
-    objects = await store.contents(prefix)
+    # This lists every key that starts with the path, so also those in the sibling directories PATH-restored-TIME.
+    objects = await store.contents(url_path)
     last_uploads = _last_upload_by_directory(objects)
-    cluster_directories = [name for name in last_uploads if _is_within(name, prefix)]
+    cluster_directories = [name for name in last_uploads if _is_within(name, url_path)]
     files.make_directory(directory, 0o700)
 
-    named_object = next((s3_object for s3_object in objects if s3_object.name == prefix), None)
-    # An object can have the name of a directory. The URL then means the directory, unless it ends like a backup.
-    means_directory = bool(cluster_directories) and not prefix.endswith(SNAPSHOT_SUFFIX)
-    if named_object is not None and not means_directory:
+    # The path is the key of one backup, the directory of a cluster, or a parent of that directory.
+    named_object = next((s3_object for s3_object in objects if s3_object.name == url_path), None)
+    # If an object and a directory have the same name, the URL means the object only if it ends like a backup.
+    prefers_object = not cluster_directories or url_path.endswith(SNAPSHOT_SUFFIX)
+    if named_object is not None and prefers_object:
         selection = _Selection(named_object)
     else:
-        cluster_directory = _require_one_cluster(url, bucket_name, prefix, cluster_directories, last_uploads)
+        cluster_directory = _require_one_cluster(url, bucket_name, url_path, cluster_directories, last_uploads)
         candidates = [s3_object for s3_object in objects if _directory_of(s3_object) == cluster_directory]
-        selection = await _select_newest_backup(store, candidates, target, secret, trusted)
+        # Until the download overwrites it, `target` is the scratch file in which each candidate is examined.
+        selection = await _select_newest_backup(store, candidates, scratch=target, secret=secret, trusted=trusted)
     require_disk_space(directory, selection.backup.size, "downloading the backup")
     await store.get(selection.backup.name, target)
 
-    notes = list(selection.notes)
-    for name, last_upload in last_uploads.items():
-        is_same_cluster_or_restored_copy = _RESTORED_SUFFIX.sub("", name) == prefix
-        if is_same_cluster_or_restored_copy and last_upload.time > selection.backup.time:
-            notes.append(f"a newer one is in {_describe_directory(bucket_name, last_upload)}")
-    backup = LocalBackup(file=str(target), name=f"s3://{bucket_name}/{selection.backup.name}", notes=tuple(notes))
+    notes = (*selection.notes, *_notes_on_newer_uploads(bucket_name, url_path, selection.backup, last_uploads))
+    backup = LocalBackup(file=str(target), name=f"s3://{bucket_name}/{selection.backup.name}", notes=notes)
     files.write(receipt, document.encode(backup), 0o600)
     return backup
+
+
+def _notes_on_newer_uploads(
+    bucket_name: str, url_path: str, selected: S3Object, last_uploads: Mapping[str, S3Object]
+) -> list[str]:
+    """Return a note for each directory of the cluster at `url_path`, or of a restored copy, that has a later upload.
+
+    Only the path of a cluster's directory gets notes. The key of a backup leaves no choice, and below a parent
+    directory, `_require_one_cluster` has already refused if there is a restored copy.
+    """
+    notes = []
+    for directory, last_upload in last_uploads.items():
+        original_directory = _RESTORED_SUFFIX.sub("", directory)
+        if original_directory == url_path and last_upload.time > selected.time:
+            notes.append(f"a newer one is in {_describe_directory(bucket_name, last_upload)}")
+    return notes
 
 
 def _directory_of(s3_object: S3Object) -> str:

@@ -73,10 +73,13 @@ def correct_records(coordinator: Coordinator) -> None:
     record = coordinator.records.require_cluster()
     now = coordinator.clock()
     cluster_changes = _corrected_cluster_times(record, now)
-    hosts_to_correct = [
-        host for host in coordinator.records.hosts() if replace(host, **_corrected_host_times(host, now)) != host
-    ]
-    if not hosts_to_correct and replace(record, **cluster_changes) == record:
+    hosts_to_correct = []
+    for host in coordinator.records.hosts():
+        corrected_host = replace(host, **_corrected_host_times(host, now))
+        if corrected_host != host:
+            hosts_to_correct.append(host)
+    is_already_correct = not hosts_to_correct and replace(record, **cluster_changes) == record
+    if is_already_correct:
         return
 
     # Times in the future can also mean that our clock is behind. Trust it only if the hosts confirm it, and if it is

@@ -289,6 +289,7 @@ class RecordKeyStep(Phase):
                 for host in coordinator.records.hosts():  # includes hosts that have not finished joining
                     if reaches(host, "node"):
                         coordinator.publisher.update_host(host.name, **_step_changes(coordinator, host, self.step))
+                    # A host that is not a node yet has nothing to restart, and gets only the step.
                     coordinator.publisher.update_host(host.name, key_step=self.step)
         return DONE
 

@@ -43,7 +43,7 @@ class CreateCA(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         records = coordinator.records
         record = records.fleet_ca()
-        if not record.step:
+        if not record.step:  # no rotation has begun
             clocks.require_undisputed(coordinator, "create a fleet CA")
             coordinator.pki.ensure_next_fleet_ca()
             old_keys: set[str] = set()
@@ -52,6 +52,7 @@ class CreateCA(Phase):
             for operator in records.operators():
                 old_keys.update(operator.key_hashes)
             records.put_fleet_ca(FleetCARecord(record.version, step="use", old_keys=frozenset(old_keys)))
+        # The step is "use" if the rotation has just begun, or if an earlier run got this far.
         if records.fleet_ca().step == "use":
             _reissue_local_operator(coordinator)
         _wake_sessions(coordinator)

@@ -82,6 +82,7 @@ def _find_path(target: str, coordinator: Coordinator) -> _UpgradePath:
     architecture = bundles.get(target).architecture
     if record.cluster.external_etcd:
         return _UpgradePath(versions, etcd_bundle, etcd_steps=())
+    # An intermediate etcd can come from any bundle for the target's architecture, or from one on the path.
     etcd_by_usable_bundle = {
         manifest.kubernetes_version: manifest.etcd_version
         for manifest in manifests
@@ -132,6 +133,7 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
         operations.append((OPERATION_TYPE.name, _with_planned_etcd(upgrade, coordinator)))
 
         previous_version = version
+        # After this upgrade, etcd comes from the bundle of `version`, unless the one that runs is newer.
         etcd_bundle = source(coordinator.bundles, version, {"etcd": etcd_bundle}, "etcd")
     differences = tuple(str(step) for step in path.etcd_steps)
     return Steps(tuple(operations), differences, tuple(warnings), etcd_steps=path.etcd_steps)

@@ -110,9 +110,11 @@ def _hosts_to_roll_back(arguments: ComponentUpgradeArguments, coordinator: Coord
         return []
     names = []
     for host in coordinator.hosts.members():
-        if host.overrides.get(component, default_bundle) == arguments.version:
+        is_unchanged = host.overrides.get(component, default_bundle) == arguments.version
+        if is_unchanged:
             continue
-        if component != "etcd" or coordinator.publisher.spec(host.name).is_control_plane:
+        runs_component = component != "etcd" or coordinator.publisher.spec(host.name).is_control_plane
+        if runs_component:
             names.append(host.name)
     unhealthy = [name for name in names if health_blocker(coordinator, name)]
     return unhealthy + [name for name in names if name not in unhealthy]
@@ -143,7 +145,8 @@ def check(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> Non
     """Raise Refused if the component cannot be upgraded to the version, and InvalidInput for invalid arguments."""
     record = coordinator.records.require_bootstrapped_cluster()
     check_rollout(arguments, coordinator)
-    if arguments.skipped and arguments.component != "etcd":  # only workers can be skipped
+    # Only workers can be skipped, and etcd is the only component that does not run on them.
+    if arguments.skipped and arguments.component != "etcd":
         raise Refused(
             f"cannot skip {', '.join(arguments.skipped)} in a component upgrade",
             "bring the host back online, or remove it with `kfctl node remove`",
@@ -365,7 +368,8 @@ class UpgradeComponent(ChangeHosts):
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         """Return the changes to the host's record that upgrade the component, or none if they have been made."""
         from_bundle = comes_from_bundle(self.component, self.version)
-        if host.overrides.get(self.component) == self.version:
+        has_new_bundle = host.overrides.get(self.component) == self.version
+        if has_new_bundle:
             return {}
         # A package leaves no override, so the time of the restart has to tell. Two requests can have the same time.
         if not from_bundle and host.restarts.get(self.component) == self.requested_at:
@@ -375,6 +379,7 @@ class UpgradeComponent(ChangeHosts):
         if from_bundle:
             overrides[self.component] = self.version
         if self._is_unaffected(coordinator, host.name):
+            # Such a host needs no restart, and at most records the bundle.
             return {"overrides": overrides} if from_bundle else {}
         restarts = {**host.restarts, self.component: self.requested_at}
         # An empty `containerd` ends the package installation that `prepare` has requested.

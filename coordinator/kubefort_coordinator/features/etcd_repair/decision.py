@@ -96,6 +96,7 @@ def _confirm_lost_members(coordinator: Coordinator) -> list[str]:
     lost = []
     for host in _joined_control_planes(coordinator):
         if host.etcd is None:
+            # It has no member. If an unfinished restore has stopped that, the operator may still want its data.
             has_lost_data = host.name not in stopped_hosts
         else:
             has_lost_data = damage(coordinator, host.name) is not None
@@ -126,6 +127,7 @@ async def needs_defragmentation(coordinator: Coordinator) -> DefragmentEtcdArgum
     """
     if not _is_any_member_unhealthy(coordinator):
         return None
+    # There are two retry intervals. Until the shorter one has passed, there is no need to query etcd.
     if not _retry_due(coordinator, "defragment-etcd", intervals=_MISSED_MEMBER_RETRY_INTERVAL_S):
         return None
     async with coordinator.etcd() as etcd:
@@ -178,7 +180,9 @@ def _retry_due(
     if _failed_only_to_clear_alarm(last):
         # All members are defragmented, and etcd is still full. Repeating that soon would only block the members.
         status = "succeeded"
-    return status in intervals and elapsed >= intervals[status]
+    if status not in intervals:  # it is still running, or an operator has aborted or paused it
+        return False
+    return elapsed >= intervals[status]
 
 
 def _failed_only_to_clear_alarm(operation: OperationState) -> bool:

@@ -34,6 +34,7 @@ async def read(coordinator: Coordinator) -> EtcdStatus:
     async with coordinator.etcd() as etcd:
         statuses = await _ask_for_statuses(etcd, configured_urls)
         listed = await _list_members_by_url(coordinator, etcd, statuses, hosts_by_url)
+        # etcd can list members at further URLs, which have not been asked yet.
         statuses |= await _ask_for_statuses(etcd, [url for url in listed if url not in statuses])
 
     # Without a quorum etcd lists no members. Show the configured ones then.

@@ -42,7 +42,7 @@ class RetireEtcdMember(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         may_be_retired = self.force or not decision.may_be_alive(coordinator, self.host)
-        if may_be_retired:
+        if may_be_retired:  # a member that is kept needs no space for a second copy
             await self._require_space(coordinator)
         host = coordinator.records.require_host(self.host)
         if host.etcd is not None:
@@ -93,7 +93,7 @@ class RetireEtcdMember(Phase):
             if member.is_learner and is_data_intact:
                 return DONE  # a learner with intact data only needs to be promoted, even with --force
             if not self.force and is_healthy:
-                return DONE
+                return DONE  # it has recovered, so keep it
             if not self.force and decision.may_be_alive(coordinator, host.name):
                 return Wait(f"the etcd member on {host.name} to answer, because its agent reports no fault", 1.0)
             if blocker := remove_blocker(health, member.id, forced=self.force):

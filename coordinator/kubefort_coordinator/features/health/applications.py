@@ -102,6 +102,7 @@ class Applications(Controller):
         record = coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed or record.data_problem:
             return
+        # Both intervals grow with the number of hosts, that of this check a fifth as much as that of the API.
         extra_s = len(coordinator.records.hosts()) / HOSTS_PER_S
         self.interval_s = POLL_S + extra_s / 5
         read_interval_s = READ_S + extra_s
@@ -116,7 +117,8 @@ class Applications(Controller):
     def _reopen_unanswered_signs(self, names: list[str], results: Mapping[str, NodeCheckResult]) -> None:
         """Let a sign wait for another check if the check of the nodes `names` has given no result for it."""
         for sign, waiting_since in self._signs.items():
-            if waiting_since is not None:
+            is_marked_as_checked = waiting_since is None
+            if not is_marked_as_checked:
                 continue
             if sign.node is None:
                 is_unanswered = not results
@@ -149,7 +151,7 @@ class Applications(Controller):
         coordinator = self._coordinator
         api_result = await cluster.check_api(coordinator, "background")
         coordinator.memory(Background).api_problems = api_result.problems
-        edits = coordinator.memory(CoreObjects).edits
+        edit_count = coordinator.memory(CoreObjects).edits
 
         # All Events of a node in one period are the same sign, which stays until the period ends.
         period = coordinator.monotonic() // EVENTS_S
@@ -157,8 +159,9 @@ class Applications(Controller):
         in_service = set(check.in_service(coordinator))
         signs = {sign for sign in self._api_signs if sign.identity == period}
         signs.update(_Sign(node, period) for node in nodes if node is None or node in in_service)
-        if edits:
-            signs.add(_Sign(None, edits))
+        # Each edit of Kubefort's own objects raises the count, which makes it a new sign for any node.
+        if edit_count:
+            signs.add(_Sign(node=None, identity=edit_count))
         self._api_signs = signs
 
         connectivity = coordinator.connectivity
@@ -174,6 +177,7 @@ class Applications(Controller):
         coordinator = self._coordinator
         connectivity = coordinator.connectivity
         self._too_slow_at = {name: at for name, at in self._too_slow_at.items() if now - at < MAX_BUSY_PAUSE_S}
+        # Of `names`, those that were too slow recently, did not start their last pod in time, and have a stored result.
         recently_too_slow = connectivity.not_started.intersection(self._too_slow_at, names, connectivity.by_node)
         overloaded = set()
         for name in recently_too_slow:
@@ -245,7 +249,7 @@ class Applications(Controller):
             candidates += check.by_age(coordinator, eligible)
         due = list(dict.fromkeys(candidates))[: check.SAMPLE]
         for sign in lasting_signs:
-            # Only the sign of a node that was left out of the sample keeps waiting.
-            if sign.node in due or sign.node not in eligible:
+            is_left_out_of_sample = sign.node not in due and sign.node in eligible
+            if not is_left_out_of_sample:
                 self._signs[sign] = None
         return due

@@ -78,14 +78,12 @@ class Checker:
         host_problems = hosts.failed_checks(failed)
 
         if reading is not None:
-            await asyncio.wait({reading}, timeout=None if thorough else began + timeouts.checking_s - time.monotonic())
-            # Wait for a slow API only if the verdict depends on it, and no earlier result can stand in.
+            time_left_s = None if thorough else began + timeouts.checking_s - time.monotonic()
+            await asyncio.wait({reading}, timeout=time_left_s)
+            # Wait for a slow API only if no earlier result can stand in, and the verdict depends on it.
             has_previous = may_reuse and self._api.age < API_MAX_AGE_S
-            if (
-                not reading.done()
-                and not has_previous
-                and not _is_unhealthy(rows, answers, [*problems, *host_problems])
-            ):
+            lacks_api_result = not reading.done() and not has_previous
+            if lacks_api_result and not _is_unhealthy(rows, answers, [*problems, *host_problems]):
                 await asyncio.wait({reading})
         api, age = self._api_result(reading, may_reuse=may_reuse)
         # An API that is only slow does not make the cluster unhealthy.
@@ -93,6 +91,7 @@ class Checker:
             problems += [replace(problem, severity="warning") for problem in api.problems]
         else:
             problems += api.problems
+        # The hosts' problems are added only now, because the state of CoreDNS decides how severe a DNS failure is.
         problems += await cluster.downgrade_dns_failures(coordinator, api.states, host_problems)
 
         if never_checked:
@@ -274,9 +273,10 @@ def _host_checks(
         if row.name not in members:
             continue
         answer = answers.answered.get(row.name)
-        checks = answer.checks if answer else row.checks
-        if checks:
-            failed[row.name] = checks
-        elif checks is None and row.state not in fleet.DISCONNECTED and row.name not in reported_as_late:
+        # This is empty if all checks have passed, and None if the agent has not run them yet.
+        failed_checks = answer.checks if answer else row.checks
+        if failed_checks:
+            failed[row.name] = failed_checks
+        elif failed_checks is None and row.state not in fleet.DISCONNECTED and row.name not in reported_as_late:
             never_checked.append(row.name)
     return failed, never_checked

@@ -143,7 +143,8 @@ async def ask(coordinator: Coordinator, names: Sequence[str], timeouts: AnswerTi
     answers = poll.answers
     fair_wait_s = FAIR_SHARE * (timeouts.total_s or 0.0)
     now = time.monotonic()
-    # These hosts were still being waited for when the total time ran out.
+    # These hosts were still being waited for when the total time ran out. One that has had a fair share of that time
+    # is slow. One that was asked only near the end counts as skipped.
     for name in outcome.failures:
         if now - poll.asked_at[name] >= fair_wait_s:
             answers.checking.append(name)

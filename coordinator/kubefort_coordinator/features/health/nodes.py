@@ -122,11 +122,13 @@ async def check_nodes(
     is_every_node_tainted = all(facts.blocking_taints.get(name) for name in facts.readiness)
     if facts.blocking_taints and is_every_node_tainted:
         problems.append(_report_no_schedulable_node(facts.blocking_taints))
-    without_plugin = [name for name in members if external_network and name in facts.without_plugin]
+    without_plugin = []
+    if external_network:
+        without_plugin = [name for name in members if name in facts.without_plugin]
     if without_plugin:
         problems.append(plugin_missing(without_plugin))
-    reported = set(without_plugin)
-    unready = [name for name in members if name not in reported and not facts.is_ready(name)]
+    already_reported = set(without_plugin)
+    unready = [name for name in members if name not in already_reported and not facts.is_ready(name)]
     # Disconnected hosts get a finding of their own, because their logs cannot be read through the agent.
     if hosts := tuple(name for name in unready if name not in disconnected):
         problems.append(_report_not_ready(facts, hosts, show_logs=fixes.logs("kubelet", hosts[0])))

@@ -125,6 +125,7 @@ class CheckedOverviews(Overviews):
         coordinator = self._coordinator
         selected = {row.name for row in rows}
         names = [name for name in connectivity.in_service(coordinator) if name in selected]
+        # `delay` is above 0 while the rate limit for such requests is exceeded.
         if not names or coordinator.connectivity.requests.delay() or coordinator.records.is_unconfirmed():
             return
         coordinator.connectivity.requests.charge(1)

@@ -32,7 +32,7 @@ def problems(coordinator: Coordinator) -> Iterator[Finding]:
         if journal.superseded_by(operation, operations):
             continue
         unfinished.append(operation)
-        if operation.state.status != "aborted":
+        if operation.state.status != "aborted":  # it is still running, or can be resumed
             hosts_in_progress.update(operation.hosts)
 
     idle_hosts = [host for host in coordinator.records.hosts() if host.name not in hosts_in_progress]

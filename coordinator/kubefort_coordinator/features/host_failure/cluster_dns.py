@@ -79,6 +79,10 @@ class ClusterDns(Controller):
         self._attempts = _MoveAttempts()
 
     async def check(self) -> None:
+        """Take a step if a pod is moving, or if the pause since the last step is over.
+
+        The pause is shorter after a change of the coordinator's state, and longer in a large cluster.
+        """
         coordinator = self._coordinator
         now = coordinator.monotonic()
         if coordinator.changed.count != self._seen_change_count:
@@ -94,6 +98,7 @@ class ClusterDns(Controller):
             self._is_moving = await self.step()
         finally:
             extra_pause_s = len(coordinator.records.hosts()) / HOSTS_PER_S
+            # A start in the future extends the pause.
             self._pause_began_at = coordinator.monotonic() + extra_pause_s
 
     def forget(self) -> None:
@@ -167,7 +172,8 @@ class ClusterDns(Controller):
         if replicas != deployment["spec"]["replicas"] and not await _has_autoscaler(api):
             annotations[REPLICAS] = str(replicas)
             spec["replicas"] = replicas
-        if annotations:
+        needs_patch = bool(annotations)  # every change of the spec comes with an annotation
+        if needs_patch:
             metadata = {"resourceVersion": deployment["metadata"]["resourceVersion"], "annotations": annotations}
             await api.patch("Deployment", NAME, {"metadata": metadata, "spec": spec}, SYSTEM, "apps/v1")
         if "replicas" in spec:
@@ -192,6 +198,7 @@ class ClusterDns(Controller):
 
         used_nodes = set(node_by_pod.values())
         used_zones = {nodes[name].zone for name in used_nodes}
+        # The situation changes if a node does, or if the pods use another number of nodes or zones.
         situation = hash((frozenset(nodes.items()), len(used_nodes), len(used_zones)))
         now = self._coordinator.monotonic()
         is_retry = self._attempts.situation == situation and now - self._attempts.last_at < RETRY_S
@@ -228,6 +235,7 @@ class ClusterDns(Controller):
             await _rename_label(api, old_pod, old=MOVING, new=_TEMPLATE_HASH, owners=None)
             message = f"kept CoreDNS pod {metadata['name']}: its replacement was not ready after {MOVE_TIMEOUT_S:.0f} s"
             coordinator.events.record(node, "DNSNotMoved", message, warning=True)
+            # Use up the attempts, so that the same situation gets no further move for RETRY_S.
             self._attempts = self._attempts._replace(moves=MAX_ATTEMPTS, last_at=coordinator.monotonic())
 
 

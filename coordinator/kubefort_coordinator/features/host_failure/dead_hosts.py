@@ -107,6 +107,7 @@ class DeadHosts(Controller):
         return silent
 
     async def _examine_and_reschedule(self, host: HostRecord) -> None:
+        """Examine a host, and set the time of its next examination."""
         pause_s = NOT_READY_S  # applies if `examine` raises an unexpected error
         try:
             pause_s = await self.examine(host)
@@ -114,10 +115,12 @@ class DeadHosts(Controller):
             LOG.info("cannot examine a silent host", host=host.name, error=error.message)
             pause_s = RETRY_S
         finally:
-            is_undecided = pause_s <= RETRY_S
-            if not is_undecided:
+            # `examine` returns the shortest pause, RETRY_S, only while it cannot tell whether the host is dead.
+            is_decided = pause_s > RETRY_S
+            if is_decided:
                 self._vanished.discard(host.name)
-            if host.name in self._examine_at:
+            is_still_silent = host.name in self._examine_at
+            if is_still_silent:
                 self._examine_at[host.name] = self._coordinator.monotonic() + pause_s
 
     async def examine(self, host: HostRecord) -> float:
@@ -165,7 +168,8 @@ class DeadHosts(Controller):
         latest_renew_time, pods = await asyncio.gather(
             _lease_renew_time(api, name), endpoints.removable_on(api, name, gone_hosts)
         )
-        if latest_renew_time != renew_time or coordinator.sessions.answers(name):
+        has_renewed_lease = latest_renew_time != renew_time
+        if has_renewed_lease or coordinator.sessions.answers(name):
             return AGAIN_S
         if self._network_fault() or not self._watched_hosts():
             return RETRY_S

@@ -37,7 +37,7 @@ class NodeLeases(Controller):
                 continue
             if serving and self._is_healthy(name, "kubelet"):
                 self.start(name, partial(renew, coordinator.kubernetes(*serving), name))
-        self.keep_only(())
+        self.keep_only(())  # stop reporting the failures of renewals that no longer run
 
     def _is_healthy(self, name: str, component: str) -> bool:
         condition = self._coordinator.sessions.condition_of(name, component)

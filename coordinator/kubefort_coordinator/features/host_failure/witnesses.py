@@ -118,10 +118,11 @@ async def probe(coordinator: Coordinator, host: HostRecord, kernel_s: float = 0.
 
     With `kernel_s`, they probe for that many seconds instead, and a host whose kernel answers is alive.
     """
-    witnesses = choose(coordinator, host, at_once=bool(kernel_s))
+    probes_kernel = bool(kernel_s)
+    witnesses = choose(coordinator, host, at_once=probes_kernel)
     kube_proxy_ports = proxy_ports(coordinator.records.require_cluster().cluster)  # none if it is turned off
     ports = (kubelet.PORT, *kube_proxy_ports[:1])
-    timeout = kernel_s + REPORT_S if kernel_s else TIMEOUT_S
+    timeout = kernel_s + REPORT_S if probes_kernel else TIMEOUT_S
 
     async def ask(witness: HostRecord) -> Statement:
         # A witness also probes hosts that are known to be alive, to show that its own network works.

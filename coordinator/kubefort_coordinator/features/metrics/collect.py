@@ -142,6 +142,7 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     operations = await _add_operations(page, coordinator)
     overview = fleet_view.without_hosts(coordinator, operations)
     await asyncio.sleep(0)
+    # This adds only the summary and the groups of the hosts: the query NO_HOSTS selects no host to list.
     overview, _ = with_hosts(overview, rows, NO_HOSTS, lambda name: overviews_by_name[name])
     page.add(_problem_samples(replace(overview, health=_background_health(coordinator))))
     page.add([catalog.FLEET_CA_EXPIRY.sample(min(ca.not_after for ca in overview.fleet_cas))])
@@ -226,9 +227,11 @@ async def _add_operations(page: Page, coordinator: Coordinator) -> list[Operatio
     for kind, operations in operations_by_kind.items():
         await asyncio.sleep(0)
         stopped = [operation for operation in operations if operation.state.status in ("failed", "paused")]
-        for operation in stopped[:-STOPPED_CHECKED]:
+        older_stopped = stopped[:-STOPPED_CHECKED]
+        newest_stopped = stopped[-STOPPED_CHECKED:]
+        for operation in older_stopped:
             del states_by_id[operation.state.id]
-        for operation in stopped[-STOPPED_CHECKED:]:
+        for operation in newest_stopped:
             successor = journal.superseded_by(operation, all_operations)
             states_by_id[operation.state.id] = replace(operation.state, superseded_by=successor)
         page.add(_operation_samples(kind, [operation.state for operation in operations]))

@@ -102,7 +102,8 @@ async def check(api: KubernetesClient, pods: Iterable[Object], total_s: float | 
         return await _try_replacement(api, groups[name][0])
 
     # The namespaces are taken in turn, so that one with a webhook that hangs cannot use up the time.
-    answers = await fan_out(in_turns(groups, str), try_first_pod, timeout=None, at_once=AT_ONCE, total=total_s)
+    workload_names = in_turns(groups, name=str)  # each key is already namespace/name
+    answers = await fan_out(workload_names, try_first_pod, timeout=None, at_once=AT_ONCE, total=total_s)
     refused = [RefusedWorkload(groups[name], refusal) for name, refusal in answers.results.items() if refusal]
     unknown = []
     for name in (*answers.failures, *answers.not_asked):

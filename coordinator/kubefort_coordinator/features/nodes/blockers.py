@@ -134,11 +134,13 @@ async def find(coordinator: Coordinator, step: hooks.PlannedDrain, total_s: floa
     if step.maintenance:  # a rollout does not drain a cluster's only node
         will_drain = not await within(total_s, is_only_node(coordinator))
 
-    listing = await _read_pods(api, step.hosts, (deadline - clock()) / 2)
+    listing_s = (deadline - clock()) / 2  # the other half of the time is for the dry runs
+    listing = await _read_pods(api, step.hosts, listing_s)
     pods = in_turns(listing.pods, drain.full_name)
     evictable = [pod for pod in drain.evictable(pods) if "deletionTimestamp" not in pod["metadata"]]
     pods_to_recreate: list[Object] = []
     if not settings.ignore_admission_errors:
+        # DaemonSet pods are not evicted, but in a rollout they end with the reboot or are replaced by the upgrade.
         pods_to_recreate = _not_ignored(pods if step.maintenance else evictable, settings)
     verdicts, evictions, refused_cordons = await asyncio.gather(
         admission.check(api, admission.replaceable(pods_to_recreate), deadline - clock()),
@@ -321,7 +323,8 @@ def _refusal_lines(pods: Iterable[Object], settings: DrainSettings, *, is_draine
     Also yield one for a pod without a controller that the drain waits for. `is_drained` is False on a cluster's
     only node, whose pods end without a drain.
     """
-    settings = replace(settings, confirmed=not settings.scheduled)  # the plan's question asks for that
+    # Judge as if the operator had confirmed, because the plan asks for that. Nobody confirms a scheduled reboot.
+    settings = replace(settings, confirmed=not settings.scheduled)
     refusals_of = rules.refusals_of if is_drained else rules.refusals_without_drain
     for group in admission.grouped(pods).values():
         refused = [pod for pod in group if refusals_of([parse_pod(pod)], settings)]

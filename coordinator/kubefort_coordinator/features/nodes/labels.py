@@ -48,7 +48,7 @@ class LabelNode(Phase):
         host = coordinator.records.require_host(self.host)
         if settings := cluster_of(coordinator.records.require_cluster().cluster, host).bgp:
             await bgp_peers.check_hosts(coordinator, settings, (host,), {host.name: self.change})
-            host = coordinator.records.require_host(self.host)
+            host = coordinator.records.require_host(self.host)  # the record may have changed during the check
         labels, taints = apply_label_change(host.labels, host.taints, self.change)
         untainted = host.role == CONTROL_PLANE and is_untainted(self.change, was_untainted=host.untainted)
         coordinator.publisher.update_host(self.host, labels=labels, taints=taints, untainted=untainted)

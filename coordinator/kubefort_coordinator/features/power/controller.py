@@ -149,7 +149,9 @@ class MissingHosts(Controller):
     def _choose_due_hosts(self, absent: dict[str, HostRecord], switching: set[str]) -> list[str]:
         """Return a few hosts to examine, first those that have waited longest. Postpone the hosts that are exempt."""
         now = self._coordinator.monotonic()
-        max_due = 2 * AT_ONCE - len(switching)
+        # Each examination may start an operation, so the hosts that are being switched count against the limit.
+        max_switched = 2 * AT_ONCE
+        max_due = max_switched - len(switching)
         due: list[str] = []
         for name in sorted(self._watches, key=lambda name: self._watches[name].due_at):
             watch = self._watches[name]
@@ -207,7 +209,7 @@ class MissingHosts(Controller):
         host = coordinator.records.host(name)
         if watch is None or host is None:
             return
-        watch.due_at = coordinator.monotonic()
+        watch.due_at = coordinator.monotonic()  # due again at the next poll, after the hosts that have waited longer
         try:
             facts = await self._collect(host, hosts, watch)
             if self._is_still_applicable(host, watch):
@@ -245,12 +247,13 @@ class MissingHosts(Controller):
         This asks only for what can change the decision, so that an outage of many hosts costs about one call a second.
         """
         coordinator = self._coordinator
+        # `weigh` makes no request. It is repeated to take in the result of each one: the node, then the slow checks.
         facts = evidence.weigh(coordinator, host, hosts, ready=None, checks=watch.checks)
         # With too many missing hosts none is fenced, so only the BMC matters.
         too_many_missing = len(facts.missing) > facts.max_missing
         # The interval grows by one second for each missing host.
         check_interval_s = max(CHECK_INTERVAL_S, len(facts.missing))
-        ready = None
+        ready = None  # the status of the node's Ready condition, or None if the node and its lease were not read
         if not too_many_missing:
             ready = await evidence.read_node(coordinator, host.name)
             facts = evidence.weigh(coordinator, host, hosts, ready, watch.checks)
@@ -289,6 +292,7 @@ class MissingHosts(Controller):
             # An earlier power-on no longer counts against the host.
             record = replace(record, powered_on_at=0.0)
         coordinator.publisher.update_host(name, power=replace(record, running_boots=hosts.boots[:BOOTS_KEPT]))
+        # The operation changes the power, so the earlier readings and probes no longer apply.
         absence.bmc_returned = False
         absence.power = None
         self._restart_watch(name, absence)

@@ -72,6 +72,7 @@ def census(coordinator: Coordinator) -> Census:
         if status is None or not status.boot_id:
             continue
         if host.address == coordinator_address:
+            # Only the first few boot IDs are stored with a power-on, and this one must be among them.
             boot_ids.insert(0, status.boot_id)
         else:
             boot_ids.append(status.boot_id)
@@ -272,7 +273,8 @@ async def read_node(coordinator: Coordinator, name: str) -> str | None:
         return None
 
     if renew_time != absence.lease:
-        absence.lease_changed = absence.lease is not None
+        is_first_reading = absence.lease is None
+        absence.lease_changed = not is_first_reading
         absence.lease = renew_time
         absence.lease_seen_at = coordinator.monotonic()
         with contextlib.suppress(ValueError):
@@ -496,7 +498,7 @@ async def require_gone(coordinator: Coordinator, name: str, *, cycle: bool = Fal
     verb = "power cycle" if cycle else "fence"
     checks = await check(coordinator, host)
     ready = await read_node(coordinator, name)
-    host = coordinator.records.require_host(name)
+    host = coordinator.records.require_host(name)  # the record may have changed during the checks
     require_allowed(coordinator, host, verb)
     if coordinator.sessions.session(name).connections:
         raise Refused(f"cannot {verb} {name}: its agent has connected")

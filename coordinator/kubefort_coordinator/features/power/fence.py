@@ -44,6 +44,7 @@ async def _require_off(coordinator: Coordinator, name: str, confirmed_at: float 
     if confirmed_at is None:
         reading = last_reading(coordinator, host)
         if doubt and reading and reading.failure in ("unreachable", "timeout", "bad-answer"):
+            # The operation tries again, and shows this message after "waiting for".
             raise Unavailable(f"the BMC to confirm again that {name} is off ({reading.message})")
         hint = f"run `kfctl node fence {name}`"
     else:

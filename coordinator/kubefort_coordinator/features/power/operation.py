@@ -93,6 +93,7 @@ class PowerOff(PowerPhase):
         etcd = await guards.etcd_health(coordinator, host)
         if not self.force:
             guards.require_quorum_without(coordinator, host, etcd)
+        # Store this before the next await, so that a concurrent check of the quorum counts this member as lost.
         save(coordinator, self.host, off_at=coordinator.clock(), off_by=off_by)
         await guards.transfer_leadership(coordinator, host, etcd.members)
         await switch.switch(coordinator, host, on=False)

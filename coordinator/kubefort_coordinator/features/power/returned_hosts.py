@@ -69,7 +69,8 @@ async def _lift_fence_if_back(coordinator: Coordinator, name: str, fence: Fence)
         if runs_deleted_pods:
             return
         has_been_back_long_enough = ready_s >= UNVERIFIED_S and has_reported(coordinator, name, fence.at)
-        if runs_deleted_pods is None and not has_been_back_long_enough:
+        has_no_pod_list = runs_deleted_pods is None
+        if has_no_pod_list and not has_been_back_long_enough:
             return
 
     # Another fence may have begun during the requests above.

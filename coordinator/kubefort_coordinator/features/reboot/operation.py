@@ -444,7 +444,7 @@ class RebootNodes(BatchPhase):
             wait = host_health.other_control_plane_blocker(coordinator, name)
             if wait:
                 return wait
-        _save_state(coordinator, name, state)
+        _save_state(coordinator, name, state)  # this publishes the request
         return None
 
     async def _drain(self, coordinator: Coordinator, name: str) -> str | None:

@@ -92,6 +92,7 @@ def phases(arguments: ConvertArguments, coordinator: Coordinator) -> tuple[Phase
                 yield Convert(hosts=batch, components=components, to=arguments.to)
 
     def is_converted(name: str) -> bool:
+        """Return whether the host has the new run mode, and no unfinished attempt to change it."""
         return _has_mode(arguments, coordinator, name) and coordinator.records.require_host(name).attempt is None
 
     before: list[Phase] = []

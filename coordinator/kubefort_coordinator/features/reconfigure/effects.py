@@ -76,7 +76,9 @@ def restarts_on_host(
     new = with_fields(with_settings(old, components), fields)
 
     only_other_hosts_change_bgp = new.bgp != old.bgp and bgp.of_host(new.bgp, host) == bgp.of_host(old.bgp, host)
-    if only_other_hosts_change_bgp and "bgp" not in host.fields:
+    follows_cluster_bgp = "bgp" not in host.fields
+    if only_other_hosts_change_bgp and follows_cluster_bgp:
+        # Leave out the BGP settings, so that they do not count as a change on this host.
         new = msgspec.structs.replace(new, bgp=old.bgp)
     if new == old:
         return None

@@ -128,8 +128,8 @@ class Reconfigure(_ChangeSettings):
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         restarted = restarts_on_host(coordinator, host, self.components, self.fields)
         kubelet = self.kubelets.get(host.name, host.kubelet)
-        has_settings = restarted is None
-        if has_settings and kubelet == host.kubelet:
+        has_settings_already = restarted is None
+        if has_settings_already and kubelet == host.kubelet:
             return {}
         restart_requests = dict.fromkeys(restarted or (), now(coordinator))
         return {
@@ -259,7 +259,7 @@ class WriteFiles(Phase):
                 for name in self.hosts:
                     host = coordinator.records.require_host(name)
                     coordinator.publisher.update_host(name, fields={**host.fields, **self.fields})
-            unconfirmed.extend(reversed(self.hosts))
+            unconfirmed.extend(reversed(self.hosts))  # the loop below takes them from the end
 
         # Every status report runs this, so it stops at the first host that is not ready instead of checking all.
         while unconfirmed:

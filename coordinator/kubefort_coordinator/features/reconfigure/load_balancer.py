@@ -229,6 +229,7 @@ def _conflicts(coordinator: Coordinator, new: Cluster) -> Iterator[str]:
 
     address, port = split_endpoint(new.endpoint)
     advice = f'set it to "" for {default_endpoint(new, members)}'
+    # Without a load balancer on the hosts, the public port is the API server's own.
     stops_balancer = public_port(old) != API_PORT and public_port(new) == API_PORT
     if canonical(address) in _released_vips(coordinator, new):
         yield f"endpoint: {address} is the virtual IP that this change releases; {advice}"
@@ -388,6 +389,7 @@ class AddEndpointSANs(_EndpointPhase):
 
         old_addresses = _api_addresses(record.cluster)
         new_addresses = _api_addresses(requested(coordinator, self.arguments))
+        # Clients use both endpoints during the switch, so the certificates need each address that comes or goes.
         sans = old_addresses.symmetric_difference(new_addresses)
         if self.arguments.to == "local":
             sans.add(LOOPBACK)

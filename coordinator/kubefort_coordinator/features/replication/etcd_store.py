@@ -139,6 +139,7 @@ class EtcdStore(SqliteStore):
                 "if the right disks still exist, reattach them; "
                 "otherwise run `kfctl coordinator take-over`, and then `kfctl doctor`",
             )
+        # These changes come from etcd. A plain SQLite transaction and `_recording` keep them from being queued for it.
         with super().transaction(), self._recording():
             if applied.last < head.first:  # the log has started again, with a full copy
                 self._execute("DELETE FROM documents")
@@ -320,6 +321,7 @@ class EtcdStore(SqliteStore):
         The head is written with the last part, which makes an entry of several parts atomic.
         """
         is_full_copy = new_head.first == new_head.last
+        # A full copy replaces all earlier entries.
         replaced_entries = KeyRange("log/", _part_key(new_head.last, 0)) if is_full_copy else None
         compressed = _compress(msgspec.msgpack.encode(entry))
         for part, start in enumerate(range(0, len(compressed), PART_BYTES)):
@@ -327,10 +329,11 @@ class EtcdStore(SqliteStore):
             key = _part_key(new_head.last, part)
             nonce = os.urandom(NONCE_BYTES)
             value = nonce + self._cipher.encrypt(nonce, compressed[start:end], key.encode())
-            if end < len(compressed):
-                self._write_as_leader(expected_head, {key: value})
-            else:
+            is_last_part = end >= len(compressed)
+            if is_last_part:
                 self._write_as_leader(expected_head, {key: value, HEAD: encode(new_head)}, delete=replaced_entries)
+            else:
+                self._write_as_leader(expected_head, {key: value})
         if is_full_copy:
             self._logged_bytes = 0
         else:
@@ -362,7 +365,7 @@ class EtcdStore(SqliteStore):
                 # The conditions also fail if an earlier attempt was applied, and only its response was lost.
                 if self._keys.get(last_key) == put[last_key]:
                     return
-                break
+                break  # the lease or the head has changed, so another attempt would fail too
             except Unavailable as error:
                 failure = error.message
                 time.sleep(_RETRY_S)

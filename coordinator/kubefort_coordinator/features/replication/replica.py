@@ -105,7 +105,7 @@ class Replica:
                 self._vacant_since = time.monotonic()
             # Only this replica can start an empty log, so it has no other to wait for.
             if is_log_empty or self._has_waited_for_others(self._vacant_since):
-                self.require_no_competing_leader(0.5)
+                self.require_no_competing_leader(timeout=0.5)
                 self.store.leadership = campaign(self._keys, self.config.address)
                 if self.is_leader:
                     head = self.store.catch_up()  # the previous leader's final writes
@@ -115,7 +115,8 @@ class Replica:
         if head.successor:
             self.resign()
             return head.successor == self.config.address
-        if head.last != self._key_files_entry:
+        key_files_may_be_outdated = head.last != self._key_files_entry
+        if key_files_may_be_outdated:
             self._write_key_files()
             self._key_files_entry = head.last
         return False

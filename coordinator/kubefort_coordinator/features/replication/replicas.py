@@ -77,7 +77,8 @@ class Replicas(Controller):
         if blocker := replication.blocker(coordinator):
             return Wait(blocker, 1.0)
 
-        if self._epoch is None or record.store_epoch != self._epoch:
+        has_begun_current_epoch = self._epoch is not None and record.store_epoch == self._epoch
+        if not has_begun_current_epoch:
             return await self._begin_epoch_if_ready(control_planes)
         outcome = await StartCoordinators().run(coordinator)
         if isinstance(outcome, Wait):
@@ -86,6 +87,7 @@ class Replicas(Controller):
             return Wait("a pause between requests", POLL_S)
 
         await delete_old_state(coordinator)
+        # An operation may have started, or the epoch may have changed, during the requests above.
         if self._may_continue() and coordinator.records.require_cluster().store_epoch == self._epoch:
             coordinator.memory(ReplicationMemory).migrate.set()
         return Wait("the coordinator to restart", POLL_S)
@@ -103,8 +105,9 @@ class Replicas(Controller):
                 return Wait(blocker, 2.0)
         if blocker := await health_gates.etcd_blocker(coordinator, HealthBaseline()):
             return Wait(blocker, 2.0)
-        # In an earlier epoch, the hosts were already told to copy the bundles.
-        if not coordinator.records.require_cluster().store_epoch:
+        # Only a first epoch needs space: in an earlier one, the hosts were already told to copy the bundles.
+        is_first_epoch = not coordinator.records.require_cluster().store_epoch
+        if is_first_epoch:
             if wait := await self._wait_for_disk_space(control_planes):
                 return wait
         if self._may_continue():

@@ -51,6 +51,7 @@ class MigrateStore(Phase):
         return "Migrate the coordinator state to SQLite and remove it from the other hosts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        # Setting `migrate` restarts the coordinator on the other store. This phase then runs again, and records that.
         if coordinator.store_kind != self.to:
             if self.to == "etcd":
                 # The hosts may have lost their coordinators since the previous phase, if the operation was resumed.

@@ -78,6 +78,7 @@ class DeleteLostNodes(Phase):
         for node in self.nodes:
             node_object = await kubernetes.get("Node", node)
             if node_object and lost_role_taint(node_object):
+                # The lost control-plane node accepted ordinary pods, so its replacement must too.
                 coordinator.publisher.update_host(self.host, untainted=True)
             await kubernetes.delete_node(node)
             for pod in await kubernetes.list("Pod", fields=f"spec.nodeName={node}"):

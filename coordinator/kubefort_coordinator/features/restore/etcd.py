@@ -204,6 +204,7 @@ class StopControlPlanes(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
+        # `etcd_token` identifies this restore, and is copied to `restored` once the restored etcd responds.
         is_restored = record.restored == record.etcd_token
         etcd_hosts = [] if is_restored else coordinator.hosts.control_planes("etcd")
         with coordinator.publisher.transaction():
@@ -252,7 +253,7 @@ class RestoreEtcd(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         record = coordinator.records.require_cluster()
         host = coordinator.records.require_host(self.host)
-        if host.etcd is None:
+        if host.etcd is None:  # StopControlPlanes has cleared the old membership, and the request sets a new one
             self._request_restore(coordinator, host, record.etcd_token)
             return Wait(f"{host.name} to start the restore", POLL_INTERVAL_S)
 
@@ -452,7 +453,7 @@ def _control_plane_names(arguments: RestoreArguments, coordinator: Coordinator) 
 def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused if there is no usable data to restore, or no host to restore it on."""
     coordinator.records.require_stacked_etcd()
-    snapshots.restore_tool(coordinator)
+    snapshots.restore_tool(coordinator)  # raises Refused if no bundle has the tool
     if arguments.host not in _control_plane_names(arguments, coordinator):
         raise InvalidInput(
             f"{arguments.host} is not one of the control-plane hosts in this restore",

@@ -50,7 +50,7 @@ class LearnKeys(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if self.host and not coordinator.sessions.session(self.host).connections:
             return Wait(f"the agent on {self.host} to connect")
-        newer_specs = _newer_specs(coordinator, coordinator.records.control_plane_hosts())
+        newer_specs = _specs_ahead_of_backup(coordinator, coordinator.records.control_plane_hosts())
         rotated_keys = _rotated_keys(coordinator, newer_specs)
         spec_with_new_vip_keys = _spec_with_other_vip_keys(coordinator, newer_specs)
         if not rotated_keys and spec_with_new_vip_keys is None:
@@ -124,7 +124,7 @@ def _is_admitted_and_connected(coordinator: Coordinator, host: HostRecord) -> bo
     return bool(host.key_hashes and not host.leaving and coordinator.sessions.session(host.name).connections)
 
 
-def _newer_specs(coordinator: Coordinator, hosts: list[HostRecord]) -> dict[str, NodeSpec]:
+def _specs_ahead_of_backup(coordinator: Coordinator, hosts: list[HostRecord]) -> dict[str, NodeSpec]:
     """Return host name → the spec that it runs, for the connected `hosts` that got a spec after the backup."""
     specs = {}
     for host in hosts:
@@ -152,8 +152,8 @@ def _rotation_progress(spec: NodeSpec, key: Key) -> int:
     if not also_trusted:
         return progress
     if also_trusted[0] > active:
-        return progress + 1
-    return progress - 1
+        return progress + 1  # accept: one step after the active version
+    return progress - 1  # use: one step before the active version is the only one
 
 
 def _furthest_progress(specs: Iterable[NodeSpec], key: Key) -> int:
@@ -175,35 +175,50 @@ def _learn_cluster_keys(
 ) -> None:
     """Store the keys, and put the cluster at the step of the host that is furthest. Raises InvalidInput.
 
-    `newer_specs` and `files` are from the control-plane hosts that are ahead of the backup. `_rotation_progress`
-    explains the numbers in `progress`. Everything is checked before the first key is stored.
+    `newer_specs` and `files` are from the control-plane hosts that are ahead of the backup. Everything is checked
+    before the first key is stored.
     """
-    records = coordinator.records
-    # What each host runs: the published spec, unless the host has reported a newer one.
-    running_specs = {host.name: coordinator.publisher.spec(host.name) for host in records.hosts()}
-    workers = [host for host in records.hosts() if host.role != CONTROL_PLANE]
-    running_specs.update(_newer_specs(coordinator, workers))
-    running_specs.update(newer_specs)
-
-    control_plane_specs = [running_specs[host.name] for host in records.control_plane_hosts()]
+    running_specs = _running_specs(coordinator, newer_specs)
+    control_plane_specs = [running_specs[host.name] for host in coordinator.records.control_plane_hosts()]
+    # Only `rotated_keys` have new versions to store, but `_record_rotation` rewrites the state of every key.
     progress = {key: _furthest_progress(control_plane_specs, key) for key in SECRETS}
     for key in rotated_keys:
         _require_no_host_far_behind(coordinator, running_specs, key, progress[key])
 
     fetched = {key: complete_versions(key, list(newer_specs.values()), files) for key in rotated_keys}
     for key, versions in fetched.items():
-        is_at_accept = STEPS[_steps_taken(progress[key])] == "accept"
-        if is_at_accept and _base_version(progress[key]) + 1 not in versions:
-            # Only the lost coordinator had the new private key, so nothing has used it. Cancel the rotation.
-            progress[key] -= 1
+        progress[key] = _cancel_rotation_if_key_is_lost(progress[key], fetched_versions=versions.keys())
         _require_key_versions(coordinator, key, progress[key], fetched_versions=versions.keys())
+
     for versions in fetched.values():
         for version, secrets in versions.items():
             for name, content in secrets.items():
                 coordinator.pki.import_secret(name, content, version)
-
     _prevent_resuming(coordinator, "rotate")
     _record_rotation(coordinator, running_specs, progress)
+
+
+def _running_specs(coordinator: Coordinator, newer_control_plane_specs: Mapping[str, NodeSpec]) -> dict[str, NodeSpec]:
+    """Return host name → the spec that it runs: the published one, unless the host has reported a newer one."""
+    records = coordinator.records
+    specs = {host.name: coordinator.publisher.spec(host.name) for host in records.hosts()}
+    workers = [host for host in records.hosts() if host.role != CONTROL_PLANE]
+    specs.update(_specs_ahead_of_backup(coordinator, workers))
+    specs.update(newer_control_plane_specs)
+    return specs
+
+
+def _cancel_rotation_if_key_is_lost(progress: int, fetched_versions: Collection[int]) -> int:
+    """Return the progress from before the rotation if its new key is only trusted, and no host has sent that key.
+
+    Only the lost coordinator had the new private key then, so nothing has used it. Otherwise return `progress`.
+    """
+    old_version = _base_version(progress)
+    new_version = old_version + 1
+    is_only_trusted = STEPS[_steps_taken(progress)] == "accept"
+    if is_only_trusted and new_version not in fetched_versions:
+        return progress - 1  # undo "accept", which is the first step
+    return progress
 
 
 def _require_no_host_far_behind(
@@ -294,13 +309,16 @@ class LearnHosts(Phase):
         if self.host and not coordinator.sessions.session(self.host).connections:
             return Wait(f"the agent on {self.host} to connect")
         hosts = [records.require_host(self.host)] if self.host else records.hosts()
-        newer_specs = self._with_bundle(coordinator, _newer_specs(coordinator, hosts))
+        newer_specs = self._with_bundle(coordinator, _specs_ahead_of_backup(coordinator, hosts))
         changes_by_host = {
             name: _host_changes(coordinator, records.require_host(name), spec, is_node=self.is_node)
             for name, spec in newer_specs.items()
         }
         with coordinator.publisher.transaction():
-            if any("version" in changes_by_host.get(host.name, {}) for host in records.control_plane_hosts()):
+            control_plane_was_upgraded = any(
+                "version" in changes_by_host.get(host.name, {}) for host in records.control_plane_hosts()
+            )
+            if control_plane_was_upgraded:
                 _learn_cluster_version(coordinator, newer_specs)
             for name, changes in changes_by_host.items():
                 if changes.get("version") == records.require_cluster().cluster.kubernetes_version:

@@ -305,6 +305,7 @@ class _Allocator:
             self._assign_if_possible(applicant, confirmed)
         self._free -= self._foreign
 
+        # Then come the addresses that are only in the status, and last those that are only recorded.
         for applicant in applicants:
             self._assign_if_possible(applicant, applicant.service.ingress)
         for applicant in applicants:
@@ -331,7 +332,7 @@ class _Allocator:
             self._owners.setdefault(address, _Owners(address)).add(applicant)
             if sharing_key := applicant.service.sharing_key:
                 shared = self._shared_addresses.setdefault((sharing_key, family), {})
-                shared[address] = None
+                shared[address] = None  # a dict serves as an ordered set
 
     def _may_have(self, applicant: _Applicant, address: str) -> bool:
         """Return whether the address is in the Service's pool, and is free or can be shared."""
@@ -372,7 +373,8 @@ class _Allocator:
                 available.append(address)
             else:
                 failed_families.append(family)
-        if not failed_families or not service.needs_all:
+        must_get_none = service.needs_all and bool(failed_families)
+        if not must_get_none:
             self._assign_if_possible(applicant, available)
 
         problems = []
@@ -402,13 +404,15 @@ class _Allocator:
         service = applicant.service
         pool_names = self._pools_for(service)
         pools = f"the pool {pool_names[0]}" if len(pool_names) == 1 else "the set of pools with autoAssign"
-        if any((name, family) in self._pool_families for name in pool_names):
+        allowed_pool_has_family = any((name, family) in self._pool_families for name in pool_names)
+        if allowed_pool_has_family:
             return problem(service.key, findings.POOL_EXHAUSTED, f"{pools} has no free IPv{family} address")
         if applicant.assigned and not service.needs_all:
             return None
 
         message = f"{pools} has no IPv{family} addresses"
-        if any((name, family) in self._pool_families for name in self._pools):
+        other_pool_has_family = any((name, family) in self._pool_families for name in self._pools)
+        if other_pool_has_family:
             message += f"; choose another pool with the annotation {POOL_ANNOTATION}"
         return problem(service.key, findings.POOL_EXHAUSTED, message)
 

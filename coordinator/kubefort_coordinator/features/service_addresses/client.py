@@ -146,6 +146,7 @@ def service_of(service: Object) -> LoadBalancerService | None:
         requested_ip=spec.get("loadBalancerIP", "").strip()[:_MAX_TEXT],
         requested_in=requested_in,
         sharing_key=_sharing_key(annotations),
+        # One port beyond the limit is enough to show that the Service has too many to share an address.
         ports=frozenset((port.get("protocol", "TCP"), port["port"]) for port in ports[: MAX_SHARED_PORTS + 1]),
         selector=hash(frozenset(selector.items())) if selector else None,
         local=is_local,

@@ -269,6 +269,7 @@ class Addresses(Controller):
             return summary if has_endpoints and summary.service in service_keys else None
 
         names = sorted({key.partition("/")[2] for key in service_keys})
+        # With too many names, the selector matches the slices of all Services, and `summarize` drops the others.
         label_selector = SERVICE_NAME
         if len(names) <= MAX_SELECTED:
             label_selector += f" in ({','.join(names)})"
@@ -293,7 +294,7 @@ class Addresses(Controller):
             if write_error:
                 with contextlib.suppress(TimeoutError):
                     await within(RETRY_S, self._decided.wait())
-                self._decided.set()
+                self._decided.set()  # try again, even if no pass has run
 
     async def _write_statuses(self) -> str | None:
         """Write the statuses that differ. Return why one was refused, which does not hold up the others, or None."""

@@ -104,6 +104,7 @@ def decide(
     progress.problems = tuple(allocation.problems)
     progress.changed = {address: time for address, time in progress.changed.items() if address in allocation.owners}
     if is_complete:
+        # Tell the drains of these hosts that other nodes have been chosen for their addresses.
         progress.leaving = frozenset(host.name for host in hosts if host.cordon is not None)
     return allocation.addresses
 
@@ -226,6 +227,7 @@ class _Handover:
         return [node for node in nodes if node in self.trusted and node not in candidates]
 
     def _advance_bgp(self, entry: ServiceAddress, candidates: tuple[str, ...], *, has_changed: bool) -> ServiceAddress:
+        """Return a BGP address with `candidates` as its announcers, and with the former ones that it still needs."""
         dropped = self._dropped((*entry.candidates, *entry.draining), candidates)
         # `peers` are the nodes that the last change dropped. They may still have connections.
         peers = dropped if has_changed else self._dropped(entry.peers, candidates)
@@ -238,6 +240,7 @@ class _Handover:
         return replace(entry, candidates=candidates, peers=tuple(peers), draining=tuple(draining[:MAX_ANNOUNCERS]))
 
     def _advance_layer2(self, entry: ServiceAddress, candidates: tuple[str, ...]) -> ServiceAddress:
+        """Return a layer 2 address with these candidates, and with the former ones that may still have connections."""
         former_holder = self._former_holder(entry, candidates)
 
         def is_needed(node: str) -> bool:

@@ -185,6 +185,7 @@ def _keep_holder(demand: Demand, ranking: _Ranking, members: Mapping[str, Eligib
     if any(not members[node].steady for node in usable_candidates):
         # An unsteady node may not advertise to a new candidate, which would then take the address too. So add none.
         old_holder = demand.previous[0]
+        # An unsteady node may keep the address, but newly gets it only if no candidate is steady.
         suitable = [node for node in usable_candidates if members[node].steady or node == old_holder]
         holder = suitable[0] if suitable else usable_candidates[0]
         backups = [node for node in usable_candidates if node != holder]

@@ -199,16 +199,17 @@ class ShutdownSequence(Controller):
 
     async def check(self) -> None:
         coordinator = self._coordinator
-        orders = self._coordinator.shutdown
-        if orders.countdown is None:
+        shutdown = coordinator.shutdown
+        if shutdown.countdown is None:
             return
-        await _carry_out(coordinator, orders.countdown)
+        await _carry_out(coordinator, shutdown.countdown)
+        # If this process is still running afterwards, end the shutdown once the cluster runs again.
         informed_hosts = {
             host.name for host in coordinator.records.hosts() if _reported_progress(coordinator, host.name)
         }
         while not _is_over(coordinator, informed_hosts):  # noqa: ASYNC110 - a deadline passes without an event
             await asyncio.sleep(POLL_INTERVAL_S)
-        orders.end()
+        shutdown.end()
 
     async def idle(self) -> None:
         while self._coordinator.shutdown.countdown is None:

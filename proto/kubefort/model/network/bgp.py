@@ -158,12 +158,13 @@ def reveals_password(settings: Bgp | None, key: str, value: str | None) -> bool:
     for index, peer in enumerate(settings.peers):
         if key not in peer.host_selector:
             continue
-        if peer.host_selector[key] == value:
-            # The label can make a host match this entry.
+        can_start_matching = peer.host_selector[key] == value
+        if can_start_matching:
             if peer.password_file:
                 return True
         else:
-            # A host that no longer matches this entry gets a later one with the same address.
+            # A host that no longer matches this entry gets a later one with the same address. `protocol` is the
+            # session's name in BIRD, which is the same for all spellings of one address.
             later_peers = settings.peers[index + 1 :]
             if any(later.password_file and later.protocol == peer.protocol for later in later_peers):
                 return True

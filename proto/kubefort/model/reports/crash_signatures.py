@@ -415,7 +415,8 @@ def _messages(lines: Iterable[str]) -> list[str]:
     """Return the lines that can explain a crash: without those about workloads, and without stack traces."""
     messages = []
     for line in lines:
-        if not _FATAL.match(line) and _ABOUT_A_WORKLOAD.search(line):
+        is_fatal = _FATAL.match(line)  # such a line explains the crash, even if it names a workload
+        if not is_fatal and _ABOUT_A_WORKLOAD.search(line):
             continue
         shortened = line[:_MAX_SEARCHED_LENGTH]
         if not _STACK_TRACE.match(shortened):

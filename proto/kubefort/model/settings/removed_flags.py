@@ -328,7 +328,8 @@ def _without_removed_arguments(
     removed = set(_removed_arguments(component, settings, minor, removed_values))
     extra_args = dict(settings.extra_args)
     for flag in {argument.flag for argument in removed}:
-        if _RemovedArgument(flag, item=None) in removed:
+        is_whole_flag_removed = _RemovedArgument(flag, item=None) in removed
+        if is_whole_flag_removed:
             del extra_args[flag]
             continue
         remaining_values = []

@@ -84,7 +84,8 @@ class FairListener:
         """Move a connection from its slot to the account `name`, or close it if there are too many connections."""
         account = self._authenticated.get(name) or Account(name, quota)
         authenticated_count = len(self.connections) - self._used_slots
-        if quota is self.limits.host and authenticated_count >= self.limits.host_connections:
+        is_host = quota is self.limits.host  # the limit on the total does not apply to operators
+        if is_host and authenticated_count >= self.limits.host_connections:
             self._drop(connection, "the coordinator has too many connections")
             return
         if len(account.connections) >= quota.connections:
@@ -262,9 +263,9 @@ class FairListener:
         connection = self.connections.get(name)
         if connection is None or connection.authenticated:
             return
-        if connection.answering:
+        if connection.answering:  # its request has arrived and is being handled
             allowed_s = self.limits.answer_s
-        elif connection.address in self._waiting:
+        elif connection.address in self._waiting:  # other connections from its address wait for a slot
             allowed_s = self.limits.crowded_s
         else:
             allowed_s = self.limits.authenticate_s
@@ -289,8 +290,8 @@ class FairListener:
     def _on_close(self, connection: Connection) -> None:
         """Forget a closed connection.
 
-        To bound the rate of TLS handshakes, it takes up a slot until `turn_s` after it opened. An operator's does
-        not.
+        To bound the rate of TLS handshakes, the connection takes up a slot until `turn_s` after it opened, even
+        though it is closed. An operator's connection is exempt.
         """
         del self.connections[connection.name]
         account = connection.account
@@ -299,8 +300,10 @@ class FairListener:
             self._loop.call_later(max(remaining_s, 0), self._free_slot, connection, account)
             return
         account.connections.remove(connection)
+        # Keep the account for a while, so that reconnecting does not clear a debt in its budget.
         self._loop.call_later(account.budget.delay() + BURST_S, self._forget_if_unused, account)
         if remaining_s > 0 and account.quota is not self.limits.operator:
+            # The connection gave up its slot when it authenticated, so it takes one again for the remaining time.
             address_account = self._account_of(connection.address)
             self._occupy_slot(connection, address_account)
             self._loop.call_later(remaining_s, self._free_slot, connection, address_account)

@@ -112,13 +112,16 @@ class _Requests:
         raise InvalidInput("the call has no request")
 
     def finish(self) -> None:
-        """Stop counting the first message. Call this after the call was subtracted from the connection's calls."""
+        """Undo what `_count_message` counted for the call's first message, because the call has ended.
+
+        Call this after the call was subtracted from the connection's calls.
+        """
         connection = self._connection
         if self._first_message_bytes is not None:
             connection.answering -= 1
         if not connection.authenticated:
-            return
-        if connection.calls == 0:
+            return  # everything that it has sent still counts against its quota
+        if connection.calls == 0:  # with no call left, nothing is in memory
             connection.buffered = 0
         elif self._first_message_bytes is not None:
             connection.buffered = max(0, connection.buffered - self._first_message_bytes)
@@ -170,6 +173,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
             if is_agent_stream:
                 self._report_if_locked_out(listener, connection, context)
             if not connection.authenticated:
+                # This moves the connection to its caller's account, or closes it if there are too many connections.
                 self._authenticate(listener, connection, context)
         if connection is None or connection.closed:
             raise Unavailable("the connection is closed", "try again")
@@ -274,7 +278,7 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
     async def _serve_stream(self, method: str, handler: Any, context: Any) -> None:
         """Write the handler's responses. Unlike yielding them, that ends the call's count once its client has gone."""
         async with self._metered_call(method, handler, context) as request:
-            viewer = self._viewer_budget()
+            viewer = self._viewer_budget()  # None unless the caller has the role viewer
             respond = handler.unary_stream or handler.stream_stream
 
             async def write_responses() -> None:

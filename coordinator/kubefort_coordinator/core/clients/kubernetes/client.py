@@ -186,7 +186,8 @@ class KubernetesClient:
                 if self._is_dry_run and isinstance(error, WebhookFailed):
                     raise  # each server would wait for the webhook again, and a plan has little time
                 # Callers handle these three specially, so the failure of a later server must not hide them.
-                if not isinstance(failure, (Unexplained, TimedOut, WebhookFailed)):
+                keeps_earlier_failure = isinstance(failure, (Unexplained, TimedOut, WebhookFailed))
+                if not keeps_earlier_failure:
                     failure = error
                 continue
             # Remember the server that responded, to try it first next time.
@@ -431,7 +432,8 @@ class KubernetesClient:
         try:
             await self.request("DELETE", await self._served_path(api_version, kind, namespace, name), options)
         except ApiError as error:
-            if error.code not in (404, 409):
+            is_gone_or_replaced = error.code in (404, 409)  # 409: the object with this name has another UID
+            if not is_gone_or_replaced:
                 raise
 
     async def evict(self, namespace: str, name: str) -> str | None:

@@ -66,6 +66,7 @@ def with_owners_fields(wanted: Object, live: Object) -> Object:
     if wanted["kind"] == "Deployment":
         _keep_volumes(pod, live_pod)
     else:
+        # This is kube-proxy's DaemonSet. Whatever the owner's placement, it stays off hosts that run their own proxy.
         pod["affinity"] = without_converted_nodes(pod.get("affinity") or {})
     return merged
 

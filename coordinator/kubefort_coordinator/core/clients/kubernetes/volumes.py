@@ -45,6 +45,7 @@ async def in_use(kubernetes: KubernetesClient, node: Object, staying: Sequence[O
         if csi := spec.get("csi"):
             mounted.discard(f"kubernetes.io/csi/{csi['driver']}^{csi['volumeHandle']}")
 
+    # CSI volumes were left out one by one above. The other types are left out as a whole.
     ignored_prefixes = tuple(f"kubernetes.io/{key}/" for key in staying_volume_types if key != "csi")
     return sorted(printable(name, 200) for name in mounted if not name.startswith(ignored_prefixes))
 

@@ -37,7 +37,8 @@ def counts(workload: Object) -> ReplicaCounts:
     wanted = status["desiredNumberScheduled"]
     updated = status.get("updatedNumberScheduled", 0)
     is_rolling = spec.get("updateStrategy", {}).get("type") == "RollingUpdate"
-    if is_rolling and 2 <= updated < wanted:
+    is_one_pod_short_by_design = is_rolling and 2 <= updated < wanted
+    if is_one_pod_short_by_design:
         wanted -= 1
     return ReplicaCounts(ready=status.get("numberReady", 0), wanted=wanted)
 

@@ -333,7 +333,9 @@ def _keep_newer_etcd(coordinator: Coordinator, version: str) -> None:
     """Add a version override if the cluster runs a newer etcd than that of bundle `version`."""
     overrides = coordinator.records.require_cluster().overrides
     etcd_bundle = _etcd_bundle_after(coordinator, version)
-    if etcd_bundle in (version, overrides.get("etcd")):
+    needs_no_override = etcd_bundle == version
+    is_already_overridden = etcd_bundle == overrides.get("etcd")
+    if needs_no_override or is_already_overridden:
         return
     coordinator.publisher.update_cluster(overrides={**overrides, "etcd": etcd_bundle})
     for host in coordinator.records.hosts():

@@ -163,6 +163,7 @@ class CompleteUpgrade(Phase):
     title: ClassVar[str] = "Wait for kube-proxy and CoreDNS, and clean up unused artifacts"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        """Wait for kube-proxy and CoreDNS, then end the upgrade. A rollback ends with a warning if they stall."""
         wait = await _core_components_wait(coordinator)
         plan = plan_of(coordinator)
         if wait is not None:
@@ -256,8 +257,9 @@ class AdvanceEtcdSnapshot(Phase):
                 if member.client_urls:
                     status = await etcd.status(member.client_urls[0])
                     versions.append(status.version)
-            if any(version.startswith("3.5.") for version in versions):
-                for _ in range(entries_per_snapshot // AT_ONCE + 1):
+            if any(version.startswith("3.5.") for version in versions):  # only these members go to 3.6 next
+                rounds = entries_per_snapshot // AT_ONCE + 1
+                for _ in range(rounds):
                     # This reads the alarms, which goes through Raft and so appends an entry.
                     await asyncio.gather(*(etcd.full_members() for _ in range(AT_ONCE)))
         return DONE

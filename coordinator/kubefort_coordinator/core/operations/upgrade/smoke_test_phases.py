@@ -59,7 +59,8 @@ class TryArtifacts(Phase):
         for group in self._groups(hosts):
             hosts_in_later_groups -= len(group)
             not_requested = [host.name for host in group if host.smoke_test is None]
-            await in_batches(coordinator, not_requested, partial(self._request, coordinator, secrets.token_hex(8)))
+            request_smoke_test = partial(self._request, coordinator, secrets.token_hex(8))
+            await in_batches(coordinator, not_requested, request_smoke_test)
             waits = [host_health.not_converged(coordinator, host.name) for host in group if host.name not in offline]
             require_usable(coordinator, self.version, (host.name for host in group))
             if any(waits):

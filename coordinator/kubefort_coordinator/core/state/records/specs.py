@@ -91,6 +91,7 @@ class Specs:
     def _store_shared_fields(self, spec: NodeSpec) -> str:
         """Store the large fields of a spec unless another host has the same, and return their key."""
         shared = SharedSpec(*(getattr(spec, name) for name in SharedSpec.__struct_fields__))
+        # Consecutive specs often have the same shared fields, which then need not be encoded and hashed again.
         if self._last_key in self._shared and shared == self._last_shared:
             return self._last_key
         body = encode(shared)

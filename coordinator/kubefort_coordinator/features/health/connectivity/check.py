@@ -103,6 +103,7 @@ async def run(
             except KubefortError:
                 return {}
             finally:
+                # In a task of its own, so that the objects are deleted even if this check times out.
                 deleting = background.start(_delete(coordinator, this_run))
             await asyncio.wait({deleting}, timeout=DELETE_S)
     results = this_run.results()
@@ -134,7 +135,8 @@ async def suspects_first(coordinator: Coordinator, names: Iterable[str]) -> list
     servers = _api_servers(coordinator)
     if not servers:
         return ordered
-    beyond_sample = [name for name in ordered if _is_usable(coordinator, name)][SAMPLE:SCAN]
+    usable = [name for name in ordered if _is_usable(coordinator, name)]
+    beyond_sample = usable[SAMPLE:SCAN]  # SCAN limits the number of requests in a large cluster
     # With a random start, repeated checks try a node from different API servers.
     offset = secrets.randbelow(len(servers))
     server_by_node = {name: servers[number % len(servers)] for number, name in enumerate(beyond_sample, offset)}
@@ -248,6 +250,7 @@ class _ConnectivityRun:
             else:
                 worked.append(step)
         # If the check was cut short, say so at the next step, unless a fault already explains why it got no further.
+        # A refused step does not, and neither does the kubelet, which is tried alongside the pods.
         is_explained = any(fault.kind != "refused" and fault.step != "kubelet" for fault in faults)
         if not self.is_finished and not is_explained:
             next_step = untried[0] if untried else STEPS[-1]
@@ -267,7 +270,8 @@ class _ConnectivityRun:
             if name not in stored:
                 continue
             # Only the Nodes of the candidates were read. For the others, the agent's report decides.
-            is_checkable = name in ready if name in candidates else _is_usable(self.coordinator, name)
+            is_candidate = name in candidates
+            is_checkable = (name in ready) if is_candidate else _is_usable(self.coordinator, name)
             if not is_checkable:
                 del stored[name]
 
@@ -526,11 +530,12 @@ class _ConnectivityRun:
         policy_by_step = await _policies_that_may_forbid(api, failing_steps - working_steps, routed=routed)
         lacks_endpoints = "service" in failing_steps and not await _has_endpoints(api, self.name)
         sync_s = _min_sync_period_s(self.coordinator.records.require_cluster().cluster)
+        syncs_too_rarely = sync_s > self.timeouts.connect_s / 2
 
         for node, fault in failing:
             if policy := policy_by_step.get(fault.step):
                 self._record_fault([node], FailedStep(fault.step, "refused", f"{policy} may forbid it: {fault.detail}"))
-            elif fault.step == "service" and not fault.cause and sync_s > self.timeouts.connect_s / 2:
+            elif fault.step == "service" and not fault.cause and syncs_too_rarely:
                 detail = f"kube-proxy has a minSyncPeriod of {sync_s:g} s"
                 self._record_fault([node], FailedStep("service", "refused", detail))
             elif fault.step == "service" and lacks_endpoints:

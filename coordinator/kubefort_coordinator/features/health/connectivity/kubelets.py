@@ -65,7 +65,8 @@ async def fault(
         return None
     readiness = await asyncio.gather(*(coordinator.kubernetes(server).ready() for server in retry.errors))
     ready_but_failing = [server for server, (is_ready, _) in zip(retry.errors, readiness, strict=True) if is_ready]
-    if not ready_but_failing and len(retry.errors) < len(servers):  # every API server that works has reached it
+    has_any_reached_it = len(retry.errors) < len(servers)
+    if has_any_reached_it and not ready_but_failing:  # every API server that works has reached it
         return None
 
     reported_servers = ready_but_failing or list(retry.errors)

@@ -63,6 +63,7 @@ def blamed(failed: Sequence[Pair], with_cause: Sequence[str] = ()) -> dict[str, 
             outgoing = [(source, target) for source, target in unexplained if source == node]
             incoming = [(source, target) for source, target in unexplained if target == node]
             example_by_node[node] = outgoing[0] if outgoing else incoming[0]
+        # A connection is explained once either of its two nodes is blamed.
         unexplained = [pair for pair in unexplained if example_by_node.keys().isdisjoint(pair)]
     return example_by_node
 
@@ -86,8 +87,10 @@ def _fault(evidence: ConnectivityEvidence, node: str, failure: Failure, prefix: 
     """Turn an agent's failure into a fault of `node`. It is only "slow" if load or a short timeout may explain it."""
     cause = evidence.answers[node].cause
     is_any_busy = any(answer.busy for answer in evidence.answers.values())
-    may_be_slowness = is_any_busy or (not evidence.conclusive and not cause)
-    kind: Kind = "slow" if may_be_slowness and not failure.dropped else "failed"
+    may_need_more_time = not evidence.conclusive and not cause
+    # `dropped` marks a failure that no slow process can explain.
+    may_be_slowness = (is_any_busy or may_need_more_time) and not failure.dropped
+    kind: Kind = "slow" if may_be_slowness else "failed"
     cause_text = ""
     if cause:
         cause_text = cause.message
@@ -129,7 +132,7 @@ def _judge_host_ports(evidence: ConnectivityEvidence) -> Iterator[tuple[str, Fai
         # The port works if any other node reaches it. If none has tried, the host's own attempt decides.
         if not from_others:
             failure = local_failure
-        elif all(from_others):
+        elif all(from_others):  # every attempt has failed: one that has worked is None
             failure = from_others[0]
         else:
             failure = None
