@@ -45,7 +45,7 @@ from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.core.operations.registry import operation_types, planners
-from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
+from kubefort_coordinator.core.rules.health import BatchBaseline, WorkloadBaseline
 from kubefort_coordinator.core.state.records import documents
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.addons.records import AddonRecord
@@ -101,7 +101,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/request": documents.CSRRecord,
     "store/operation": documents.OperationRecord,
     "store/phase": PhaseState,
-    "store/stakes": BatchStakes,
+    "store/stakes": BatchBaseline,
     "store/workload-baseline": WorkloadBaseline,
     "store/addon": AddonRecord,
     "store/snapshot": SnapshotRecord,

@@ -240,8 +240,8 @@ def _rules(data: bytes) -> None:
         plan = forecast.PlannedDrains([forecast.InterchangeableHosts(_HOSTS, size)], DrainSettings(), GateSettings())
         list(forecast.predict(view, plan, now))
     baseline = decode(encode(health.take_baseline(view, "reboot", now)), health.WorkloadBaseline, "baseline")
-    stakes = health.take_stakes(view, health.BatchStakes("reboot", batch=_HOSTS, visited=_HOSTS), now)
-    health.pods_under_way(view, baseline, decode(encode(stakes), health.BatchStakes, "stakes"), ())
+    stakes = health.count_pods(view, health.BatchBaseline("reboot", batch=_HOSTS, visited=_HOSTS), now)
+    health.pods_under_way(view, baseline, decode(encode(stakes), health.BatchBaseline, "stakes"), ())
     health.judge_uptimes(view, baseline, health.moved_pods(view, baseline, _HOSTS), {}, GateSettings())
     health.concentrated(view, baseline)
 

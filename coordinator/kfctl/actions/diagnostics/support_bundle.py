@@ -58,7 +58,7 @@ async def collect(config: Path, request: SupportBundleRequest, note: Note) -> Su
     Raises InvalidInput for a bad selector, and Refused if only this host remains and kfctl does not run as root.
     """
     selector.parse(request.selector)  # raises now, because a later error would only be listed in the index
-    collector = _Collector(request, config, note)
+    collector = _SupportBundleCollector(request, config, note)
     if not request.local:
         async with collector.step("the cluster", request.timeout_s), contextlib.AsyncExitStack() as stack:
             # If the coordinator hangs, most of the time must remain for collecting from this host.
@@ -71,7 +71,7 @@ async def collect(config: Path, request: SupportBundleRequest, note: Note) -> Su
     return collector.bundle
 
 
-class _Collector:
+class _SupportBundleCollector:
     """Fills `bundle`, within the time limit of the request."""
 
     def __init__(self, request: SupportBundleRequest, config: Path, note: Note) -> None:

@@ -65,7 +65,7 @@ def check_families(cluster: Cluster, host: HostRecord) -> None:
 
 
 @dataclass(frozen=True)
-class _Applicant:
+class _EnrollingHost:
     """A host that asks to enrol, as its request describes it.
 
     Attributes:
@@ -135,7 +135,7 @@ class Enrolment(EnrolmentServiceServicer):
             member=host.joined and operation_id is None,
         )
 
-    async def _check_applicant(self, applicant: _Applicant, host_time: float) -> None:
+    async def _check_applicant(self, applicant: _EnrollingHost, host_time: float) -> None:
         """Raise an error if the host may not enrol. Changes nothing, but can wait for the API or a disconnect."""
         coordinator = self._coordinator
         token, is_retry = self._authenticate(applicant)
@@ -156,7 +156,7 @@ class Enrolment(EnrolmentServiceServicer):
         """Return the host's record if it enrolled before. Raises Refused if it conflicts with another host."""
         return check_unique(facts, self._coordinator.records.similar_hosts(facts.hostname, facts.address, facts))
 
-    def _authenticate(self, applicant: _Applicant) -> _Authentication:
+    def _authenticate(self, applicant: _EnrollingHost) -> _Authentication:
         """Check the applicant's token. Raises Refused or InvalidInput.
 
         A caller with the valid key of an enrolled host missed the first response, so its used token is accepted again.
@@ -188,7 +188,7 @@ class Enrolment(EnrolmentServiceServicer):
                 f"compromised, run `kfctl node revoke {name}` first",
             ) from error
 
-    def _repeat_enrolment(self, applicant: _Applicant, existing: HostRecord, not_after: float) -> _EnrolmentResult:
+    def _repeat_enrolment(self, applicant: _EnrollingHost, existing: HostRecord, not_after: float) -> _EnrolmentResult:
         """Handle a retry: store the new certificate's expiry, and find the join that the first call started.
 
         A retry changes nothing else that the first call recorded, and never starts an operation.
@@ -205,7 +205,7 @@ class Enrolment(EnrolmentServiceServicer):
 
     def _enrol(
         self,
-        applicant: _Applicant,
+        applicant: _EnrollingHost,
         token: TokenRecord,
         cluster: ClusterRecord,
         existing: HostRecord | None,
@@ -236,7 +236,7 @@ class Enrolment(EnrolmentServiceServicer):
             coordinator.records.put_host(host)
             return _EnrolmentResult(host, self._begin_join(cluster, host, has_lost_state=has_lost_state))
 
-    def _new_host(self, applicant: _Applicant, token: TokenRecord, cluster: ClusterRecord) -> HostRecord:
+    def _new_host(self, applicant: _EnrollingHost, token: TokenRecord, cluster: ClusterRecord) -> HostRecord:
         """Return the record of a host that enrols for the first time. Raises InvalidInput if no pod CIDR is left."""
         pod_index = free_pod_index(self._coordinator.records.hosts())
         pod_cidrs(cluster.cluster, pod_index)  # raises if a pod subnet is exhausted
@@ -315,10 +315,10 @@ class Enrolment(EnrolmentServiceServicer):
             self._coordinator.events.record(host.name, "HostReadmitted", message, warning=True)
 
 
-def _parse_request(request: wire.EnrolRequest) -> _Applicant:
+def _parse_request(request: wire.EnrolRequest) -> _EnrollingHost:
     """Validate and decode a request. Raises InvalidInput."""
     check_message(request)
-    return _Applicant(
+    return _EnrollingHost(
         facts=enrolment_facts(request.facts, CALLER.get().address),
         token=request.token,
         key_hash=identity.public_key_hash(load_csr(request.csr)),
@@ -350,7 +350,7 @@ def _check_role(name: str, token: TokenRecord, cluster: ClusterRecord, existing:
         )
 
 
-def _readmitted_host(existing: HostRecord, applicant: _Applicant) -> HostRecord:
+def _readmitted_host(existing: HostRecord, applicant: _EnrollingHost) -> HostRecord:
     """Return the record of an enrolled host with its new key, which revokes all earlier ones."""
     return msgspec.structs.replace(
         existing,

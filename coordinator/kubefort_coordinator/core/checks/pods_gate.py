@@ -12,12 +12,12 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.rules import health, reader
-from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
+from kubefort_coordinator.core.rules.health import BatchBaseline, WorkloadBaseline
 from kubefort_coordinator.core.rules.view import PodView, View
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.records.table import Table
 
-STAKES_TABLE = Table("stakes", BatchStakes, key=lambda record: record.kind)
+BATCH_BASELINES = Table("stakes", BatchBaseline, key=lambda record: record.kind)
 BASELINE_TABLE = Table("workload-baseline", WorkloadBaseline, key=lambda record: record.kind)
 CONTINUE_S = 86400.0
 """For this long after a rollout has stopped, a new one of its kind continues its baseline."""
@@ -78,10 +78,10 @@ def _running_kind(coordinator: Coordinator) -> str:
 # Its records
 
 
-def stakes(coordinator: Coordinator) -> BatchStakes:
+def batch_baseline(coordinator: Coordinator) -> BatchBaseline:
     """Return what is at stake in the running rollout. It is empty before the first batch."""
     kind = _running_kind(coordinator)
-    return STAKES_TABLE.get(coordinator.records, kind) or BatchStakes(kind)
+    return BATCH_BASELINES.get(coordinator.records, kind) or BatchBaseline(kind)
 
 
 def baseline(coordinator: Coordinator) -> WorkloadBaseline | None:
@@ -92,7 +92,7 @@ def baseline(coordinator: Coordinator) -> WorkloadBaseline | None:
 def forget(coordinator: Coordinator) -> None:
     """Delete the records of the running rollout."""
     kind = _running_kind(coordinator)
-    STAKES_TABLE.delete(coordinator.records, kind)
+    BATCH_BASELINES.delete(coordinator.records, kind)
     BASELINE_TABLE.delete(coordinator.records, kind)
 
 
@@ -102,7 +102,7 @@ def start_again(coordinator: Coordinator) -> None:
     Otherwise the workloads that it broke would count as broken before, and a second try would break the other hosts.
     """
     kind = _running_kind(coordinator)
-    STAKES_TABLE.delete(coordinator.records, kind)
+    BATCH_BASELINES.delete(coordinator.records, kind)
     old_baseline = BASELINE_TABLE.get(coordinator.records, kind)
     # The baseline of a rollback has no stable workloads, so neither uptimes nor restarts would count.
     if old_baseline is not None and old_baseline.stable and has_just_stopped(coordinator, kind):
@@ -131,9 +131,9 @@ async def record(
     now = coordinator.clock()
     changeable_owners = [owner for owner in view.by_owner if health.can_change(owner)]
     view = await reader.with_owners(coordinator.kubernetes(), view, changeable_owners)
-    previous_batch = stakes(coordinator)
+    previous_batch = batch_baseline(coordinator)
     visited = tuple(dict.fromkeys((*previous_batch.visited, *batch)))
-    next_batch = BatchStakes(
+    next_batch = BatchBaseline(
         previous_batch.kind, batch=tuple(batch), visited=visited, everywhere=everywhere, is_rollback=is_rollback
     )
 
@@ -150,7 +150,7 @@ async def record(
     # A host that is changed again counts as changed only after this batch.
     changed = {host: restarts for host, restarts in workload_baseline.changed.items() if host not in batch}
     with coordinator.records.transaction():
-        STAKES_TABLE.put(coordinator.records, health.take_stakes(view, next_batch, now))
+        BATCH_BASELINES.put(coordinator.records, health.count_pods(view, next_batch, now))
         BASELINE_TABLE.put(coordinator.records, replace(workload_baseline, changed=changed))
 
 
@@ -168,7 +168,7 @@ def note_recovered(coordinator: Coordinator, view: View) -> None:
     if workloads is not None:
         with coordinator.records.transaction():
             BASELINE_TABLE.put(coordinator.records, health.after_boot(view, workloads))
-            STAKES_TABLE.put(coordinator.records, health.after_recovery(view, stakes(coordinator)))
+            BATCH_BASELINES.put(coordinator.records, health.after_recovery(view, batch_baseline(coordinator)))
 
 
 # The checks
@@ -177,14 +177,14 @@ def note_recovered(coordinator: Coordinator, view: View) -> None:
 async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str]) -> dict[PodOwner, str]:
     """Return workload -> what the gate waits for, for each workload that the rollout has to account for."""
     gate = settings(coordinator)
-    at_stake = stakes(coordinator)
+    at_stake = batch_baseline(coordinator)
     workloads = baseline(coordinator) or WorkloadBaseline(at_stake.kind)
     workloads = health.without_failing(view, workloads, coordinator.clock())
     view = health.without_ignored(view, gate)
 
-    short_of_pods = health.short_stakes(view, at_stake, gate)
+    short_of_pods = health.short_of_pods(view, at_stake, gate)
     restarted = health.restarted_pods(view, workloads, next_batch)
-    owners = [stake.owner for stake in short_of_pods]
+    owners = [counts.owner for counts in short_of_pods]
     owners += [pod.owner for pod in restarted if health.can_change(pod.owner)]
     view = await reader.with_owners(coordinator.kubernetes(), view, owners)
 
@@ -210,17 +210,17 @@ async def left_by_stopped_rollout(coordinator: Coordinator, view: View, kind: st
         return []
 
     now = coordinator.clock()
-    at_stake = BatchStakes(kind)
+    at_stake = BatchBaseline(kind)
     if continues_upgrade:  # any other new attempt counts the ready pods again; see `start_again`
-        at_stake = STAKES_TABLE.get(coordinator.records, kind) or at_stake
+        at_stake = BATCH_BASELINES.get(coordinator.records, kind) or at_stake
     workload_baseline = health.without_failing(view, workload_baseline, now)
     view = health.without_ignored(view, gate)
 
-    short_of_pods = health.short_stakes(view, at_stake, gate)
+    short_of_pods = health.short_of_pods(view, at_stake, gate)
     restarted = health.restarted_pods(view, workload_baseline, batch=())
     moved = health.moved_pods(view, workload_baseline, workload_baseline.changed)
     failing = [pod for pod in restarted + moved if not pod.is_ready or health.is_crash_looping(pod, now)]
-    owners = [stake.owner for stake in short_of_pods] + [pod.owner for pod in failing]
+    owners = [counts.owner for counts in short_of_pods] + [pod.owner for pod in failing]
     view = await reader.with_owners(coordinator.kubernetes(), view, owners)
 
     uptime_waits = health.judge_uptimes(view, workload_baseline, failing, uptimes={}, gate=gate).waits

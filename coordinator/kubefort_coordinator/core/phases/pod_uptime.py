@@ -143,7 +143,7 @@ async def _poll(coordinator: Coordinator, name: str, settings: DrainSettings) ->
         baseline = pods_gate.baseline(coordinator) or WorkloadBaseline(kind="")
         changed_hosts = _hosts_to_check(coordinator, baseline, coordinator.records.require_host(name).role, gate)
         if changed_hosts:
-            visited = set(pods_gate.stakes(coordinator).visited)
+            visited = set(pods_gate.batch_baseline(coordinator).visited)
             changed_by_this_rollout = [host for host in changed_hosts if host in visited]
             # Until this rollout has changed a host, watch those of an earlier one. They cannot end the role's checks.
             check.can_prove = bool(changed_by_this_rollout)
@@ -170,10 +170,10 @@ async def _update_check(
     """Read the cluster's pods, and store in `check` how those on the changed `hosts` are doing."""
     api = coordinator.kubernetes()
     gate = pods_gate.settings(coordinator)
-    stakes = pods_gate.stakes(coordinator)
+    batch_baseline = pods_gate.batch_baseline(coordinator)
     view = await reader.read_pods(api)
     if check.kept is None:
-        check.kept = await _unmovable_pods_by_host(api, view, stakes.batch)
+        check.kept = await _unmovable_pods_by_host(api, view, batch_baseline.batch)
 
     baseline = health.without_failing(view, baseline, coordinator.clock())
     moved = health.moved_pods(health.without_ignored(view, gate), baseline, hosts)
@@ -184,10 +184,10 @@ async def _update_check(
     uptimes = check.uptimes.observe(moved, coordinator.monotonic())
     check.verdict = health.judge_uptimes(view, baseline, moved, uptimes, gate)
     kept_uids = {uid for uids in check.kept.values() for uid in uids}
-    check.under_way = health.pods_under_way(view, baseline, stakes, kept_uids)
-    check.undrained = health.undrained_hosts(view, baseline, stakes, kept_uids)
+    check.under_way = health.pods_under_way(view, baseline, batch_baseline, kept_uids)
+    check.undrained = health.undrained_hosts(view, baseline, batch_baseline, kept_uids)
     # A StatefulSet replaces a pod only when that has terminated, and the other hosts of the batch must wait for it.
-    for host in stakes.batch:
+    for host in batch_baseline.batch:
         if any(pod.is_terminating and pod.workload in check.under_way for pod in view.pods_on(host)):
             check.last_terminating = coordinator.monotonic()
             break

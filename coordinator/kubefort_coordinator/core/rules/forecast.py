@@ -325,12 +325,12 @@ class _Rollout:
         """
         if "pods" in gate.ignored:
             return
-        record = health.BatchStakes(
+        record = health.BatchBaseline(
             kind="", batch=tuple(batch), visited=tuple(batch), is_rollback=self._plan.is_rollback
         )
-        record = health.take_stakes(before, record, self._now)
-        after = self._placement.view_of(stake.workload for stake in record.stakes)
-        waits = health.missing(after, record, health.short_stakes(after, record, gate))
+        record = health.count_pods(before, record, self._now)
+        after = self._placement.view_of(counts.workload for counts in record.stakes)
+        waits = health.missing(after, record, health.short_of_pods(after, record, gate))
         for workload, waiting_for in waits.items():
             pods = after.pods_of(workload)
             outcome = "will stop"

@@ -4,7 +4,7 @@
     restarting   No pod of a stable workload keeps restarting on a changed host.
     uptime       The pods that moved to the first changed host have run for a while.
 
-A pod is "at stake" if the rollout can affect it. A Stake counts such pods of one controller before a batch.
+A pod is "at stake" if the rollout can affect it. PodCounts has their number for one controller.
 
 Each check has a function that names the owners whose state it needs, because reading all of them takes too long.
 Each returns texts that complete "waiting for ...".
@@ -29,7 +29,7 @@ from kubefort_coordinator.core.clients.kubernetes.owners import OWN, PodOwner
 from kubefort_coordinator.core.rules.view import PodView, View
 from kubefort_coordinator.core.util.fan_out import in_turns
 
-MAX_STAKES_BYTES = 768 * 1024
+MAX_COUNTS_BYTES = 768 * 1024
 """A record must be smaller than the largest request to etcd. This holds about 5,000 controllers."""
 MAX_WORKLOADS = 10_000
 """The most controllers that a baseline lists as stable, and the most workloads that it lists as spread."""
@@ -46,7 +46,7 @@ Uptimes = Mapping[str, float]
 """Pod UID -> the seconds for which the pod has been seen ready without a restart."""
 
 
-class Stake(Document, frozen=True, array_like=True):
+class PodCounts(Document, frozen=True, array_like=True):
     """The ready pods of one controller before a batch.
 
     Attributes:
@@ -69,18 +69,19 @@ class Stake(Document, frozen=True, array_like=True):
     unready: int = 0
 
 
-class BatchStakes(Document, frozen=True):
+class BatchBaseline(Document, frozen=True):
     """What is at stake in a batch: the pods on its hosts and on those of earlier batches, and those in kube-system.
 
     Attributes:
         kind: The kind of the operation. A new attempt of that kind can continue the record.
+        stakes: The counts of each controller that has pods at stake.
         visited: The hosts of all batches, including this one.
         everywhere: All pods are at stake, because the batch is a control-plane host or has canaries.
         is_rollback: The hosts that have not been visited may be what breaks pods.
     """
 
     kind: str
-    stakes: tuple[Stake, ...] = ()
+    stakes: tuple[PodCounts, ...] = ()
     batch: tuple[str, ...] = ()
     visited: tuple[str, ...] = ()
     everywhere: bool = False
@@ -91,7 +92,7 @@ class WorkloadBaseline(Document, frozen=True):
     """The workloads when a rollout began, and what it has learned since. Owners appear as their `digest`.
 
     Attributes:
-        kind: As in BatchStakes.
+        kind: As in BatchBaseline.
         stable: Controller -> its `spec_hash`, for those whose pods were all ready and not restarting.
         spread: The workloads that had pods on several nodes.
         newest: When the newest pod was created.
@@ -236,10 +237,10 @@ def after_boot(view: View, baseline: WorkloadBaseline) -> WorkloadBaseline:
 # Missing pods
 
 
-def take_stakes(view: View, record: BatchStakes, now: float) -> BatchStakes:
+def count_pods(view: View, record: BatchBaseline, now: float) -> BatchBaseline:
     """Return the record with what is at stake. The view needs the owners that `can_change`."""
     visited = set(record.visited)
-    stakes = []
+    all_counts = []
     for owner, pods in view.by_owner.items():
         newest = max(pod.created for pod in pods)
         ready = [pod for pod in pods if pod.is_ready and not is_crash_looping(pod, now)]
@@ -249,7 +250,7 @@ def take_stakes(view: View, record: BatchStakes, now: float) -> BatchStakes:
         keeps_running = pods[0].keeps_running
         # A pod that runs to completion may end by itself, so it matters only if the batch displaces it.
         if displaced > 0 or (at_stake > 0 and keeps_running):
-            stake = Stake(
+            counts = PodCounts(
                 owner=owner,
                 workload=pods[0].workload,
                 ready=len(ready),
@@ -260,45 +261,45 @@ def take_stakes(view: View, record: BatchStakes, now: float) -> BatchStakes:
                 spec_hash=_spec_hash(view, owner),
                 unready=len(pods) - len(ready),
             )
-            stakes.append(stake)
-    return replace(record, stakes=tuple(_stakes_that_fit(stakes)))
+            all_counts.append(counts)
+    return replace(record, stakes=tuple(_counts_that_fit(all_counts)))
 
 
-def _stakes_that_fit(stakes: Iterable[Stake]) -> Iterator[Stake]:
-    """Yield as many stakes as a record holds: those with displaced pods first, and from each namespace in turn."""
-    ordered = in_turns(stakes, lambda stake: stake.owner.namespace)
-    ordered.sort(key=lambda stake: stake.displaced == 0)
+def _counts_that_fit(all_counts: Iterable[PodCounts]) -> Iterator[PodCounts]:
+    """Yield as many counts as a record holds: those with displaced pods first, and from each namespace in turn."""
+    ordered = in_turns(all_counts, lambda counts: counts.owner.namespace)
+    ordered.sort(key=lambda counts: counts.displaced == 0)
     size = 0
-    for stake in ordered:
-        size += len(encode(stake)) + len(",")
-        if size > MAX_STAKES_BYTES:
+    for counts in ordered:
+        size += len(encode(counts)) + len(",")
+        if size > MAX_COUNTS_BYTES:
             return
-        yield stake
+        yield counts
 
 
-def _is_at_stake(pod: PodView, record: BatchStakes, visited: Collection[str], newest: str) -> bool:
+def _is_at_stake(pod: PodView, record: BatchBaseline, visited: Collection[str], newest: str) -> bool:
     """Return whether the rollout can affect a pod. One that was created after `newest` is a replacement, so it can."""
     if record.everywhere or pod.namespace == "kube-system":
         return True
     return pod.node in visited or pod.created > newest
 
 
-def after_recovery(view: View, record: BatchStakes) -> BatchStakes:
+def after_recovery(view: View, record: BatchBaseline) -> BatchBaseline:
     """Return the record for the time after the displaced pods have been replaced, such as a soak."""
-    stakes = []
-    for stake in record.stakes:
-        if stake.displaced == 0:
-            stakes.append(stake)
+    all_counts = []
+    for counts in record.stakes:
+        if counts.displaced == 0:
+            all_counts.append(counts)
             continue
-        creation_times = [pod.created for pod in view.by_owner.get(stake.owner, ()) if pod.is_ready]
-        stakes.append(replace(stake, displaced=0, newest=max(creation_times, default=stake.newest)))
-    return replace(record, stakes=tuple(stakes))
+        creation_times = [pod.created for pod in view.by_owner.get(counts.owner, ()) if pod.is_ready]
+        all_counts.append(replace(counts, displaced=0, newest=max(creation_times, default=counts.newest)))
+    return replace(record, stakes=tuple(all_counts))
 
 
-def _working_pods(view: View, record: BatchStakes, stake: Stake) -> list[PodView]:
+def _working_pods(view: View, record: BatchBaseline, counts: PodCounts) -> list[PodView]:
     """Return the ready pods of a controller. In a rollback, also return those that only the rollback can repair."""
     working = []
-    for pod in view.by_owner.get(stake.owner, ()):
+    for pod in view.by_owner.get(counts.owner, ()):
         if pod.is_ready:
             working.append(pod)
         elif record.is_rollback and pod.node is not None:
@@ -308,58 +309,58 @@ def _working_pods(view: View, record: BatchStakes, stake: Stake) -> list[PodView
     return working
 
 
-def short_stakes(view: View, record: BatchStakes, gate: GateSettings) -> list[Stake]:
-    """Return the stakes that have lost pods for which the rollout may have to account. `missing` needs their owners."""
+def short_of_pods(view: View, record: BatchBaseline, gate: GateSettings) -> list[PodCounts]:
+    """Return the controllers that have lost pods for which the rollout may answer. `missing` needs their owners."""
     visited = set(record.visited)
     short = []
-    for stake in record.stakes:
-        working = _working_pods(view, record, stake)
-        if len(working) >= stake.ready or stake.workload.matches(gate.ignored_workloads):
+    for counts in record.stakes:
+        working = _working_pods(view, record, counts)
+        if len(working) >= counts.ready or counts.workload.matches(gate.ignored_workloads):
             continue
-        working_at_stake = sum(_is_at_stake(pod, record, visited, stake.newest) for pod in working)
-        if working_at_stake >= stake.at_stake:
+        working_at_stake = sum(_is_at_stake(pod, record, visited, counts.newest) for pod in working)
+        if working_at_stake >= counts.at_stake:
             continue  # it has lost pods only where the rollout cannot affect them
         # A controller's owner may delete and add pods at any time. So the loss counts only if the batch has displaced
         # pods, a pod from before the batch has stopped working, or the rollout itself changes the workload.
-        old_pods = (pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest)
-        has_failed_pod = sum(not pod.is_ready for pod in old_pods) > stake.unready
-        is_managed_by_kubefort = stake.owner in OWN
-        if stake.displaced > 0 or has_failed_pod or is_managed_by_kubefort:
-            short.append(stake)
+        old_pods = (pod for pod in view.by_owner.get(counts.owner, ()) if pod.created <= counts.newest)
+        has_failed_pod = sum(not pod.is_ready for pod in old_pods) > counts.unready
+        is_managed_by_kubefort = counts.owner in OWN
+        if counts.displaced > 0 or has_failed_pod or is_managed_by_kubefort:
+            short.append(counts)
     return short
 
 
-def missing(view: View, record: BatchStakes, short: Iterable[Stake]) -> dict[PodOwner, str]:
-    """Return workload -> what to wait for, for each of the `short_stakes` whose owner still wants the pods."""
+def missing(view: View, record: BatchBaseline, short: Iterable[PodCounts]) -> dict[PodOwner, str]:
+    """Return workload -> what to wait for, for each of the `short_of_pods` whose owner still wants the pods."""
     waits = {}
-    for stake in short:
-        if stake.owner in view.unread:
-            waits[stake.workload] = f"{stake.owner} to be readable ({view.unread[stake.owner]})"
+    for counts in short:
+        if counts.owner in view.unread:
+            waits[counts.workload] = f"{counts.owner} to be readable ({view.unread[counts.owner]})"
             continue
-        if _has_new_spec(view, stake.owner, stake.spec_hash):
+        if _has_new_spec(view, counts.owner, counts.spec_hash):
             continue  # a user's update replaces its pods
-        expected = min(stake.ready, _wanted_pods(view, stake))
-        ready = len(_working_pods(view, record, stake))
+        expected = min(counts.ready, _wanted_pods(view, counts))
+        ready = len(_working_pods(view, record, counts))
         if ready < expected:
-            waits[stake.workload] = f"the pods of {stake.workload} to be ready again ({ready} of {expected} ready)"
+            waits[counts.workload] = f"the pods of {counts.workload} to be ready again ({ready} of {expected} ready)"
     return waits
 
 
-def _wanted_pods(view: View, stake: Stake) -> int:
+def _wanted_pods(view: View, counts: PodCounts) -> int:
     """Return how many pods a controller wants, apart from those that were broken or that a user's update replaced."""
-    state = view.owners.get(stake.owner)
-    existing = len(view.by_owner.get(stake.owner, ()))
+    state = view.owners.get(counts.owner)
+    existing = len(view.by_owner.get(counts.owner, ()))
     if state is None:  # the controller is gone, so nothing replaces its pods
         return existing
     if state.wanted is None:  # a custom kind may have had no time to replace the displaced pods
-        return existing + stake.displaced if stake.keeps_running else existing
-    is_managed_by_kubefort = stake.owner in OWN
+        return existing + counts.displaced if counts.keeps_running else existing
+    is_managed_by_kubefort = counts.owner in OWN
     if is_managed_by_kubefort:  # its update is the rollout's own, and not a user's
         return state.wanted
     # A StatefulSet that is scaled down keeps its first pods, even if they are broken.
-    old_pods = [pod for pod in view.by_owner.get(stake.owner, ()) if pod.created <= stake.newest]
+    old_pods = [pod for pod in view.by_owner.get(counts.owner, ()) if pod.created <= counts.newest]
     unready_now = sum(not pod.is_ready for pod in old_pods)
-    still_broken = min(unready_now, stake.unready)
+    still_broken = min(unready_now, counts.unready)
     return state.wanted - max(state.updated, still_broken)
 
 
@@ -450,45 +451,45 @@ def judge_uptimes(
 
 
 def pods_under_way(
-    view: View, baseline: WorkloadBaseline, record: BatchStakes, kept: Collection[str]
+    view: View, baseline: WorkloadBaseline, record: BatchBaseline, kept: Collection[str]
 ) -> list[PodOwner]:
     """Return the stable workloads with a pod that has yet to get from the batch to the scheduler.
 
     Such a pod may land on a changed host, so the check must wait for it. `kept` has the UIDs of pods that stay.
     """
     workloads = []
-    for stake in _moving_stakes(baseline, record):
+    for counts in _counts_with_moving_pods(baseline, record):
         settled = 0
-        for pod in view.by_owner.get(stake.owner, ()):
+        for pod in view.by_owner.get(counts.owner, ()):
             is_scheduled = pod.node is not None or pod.unschedulable is not None
-            if is_scheduled and not _must_leave(pod, record, stake, kept):
+            if is_scheduled and not _must_leave(pod, record, counts, kept):
                 settled += 1
-        if settled < stake.ready:
-            workloads.append(stake.workload)
+        if settled < counts.ready:
+            workloads.append(counts.workload)
     return workloads
 
 
-def undrained_hosts(view: View, baseline: WorkloadBaseline, record: BatchStakes, kept: Collection[str]) -> set[str]:
+def undrained_hosts(view: View, baseline: WorkloadBaseline, record: BatchBaseline, kept: Collection[str]) -> set[str]:
     """Return the hosts of the batch that some of the `pods_under_way` have yet to leave."""
     hosts = set()
-    for stake in _moving_stakes(baseline, record):
-        for pod in view.by_owner.get(stake.owner, ()):
-            if pod.node is not None and _must_leave(pod, record, stake, kept):
+    for counts in _counts_with_moving_pods(baseline, record):
+        for pod in view.by_owner.get(counts.owner, ()):
+            if pod.node is not None and _must_leave(pod, record, counts, kept):
                 hosts.add(pod.node)
     return hosts
 
 
-def _moving_stakes(baseline: WorkloadBaseline, record: BatchStakes) -> Iterator[Stake]:
-    """Yield the stakes of the stable workloads whose pods the batch evicts."""
-    for stake in record.stakes:
-        is_replaced = stake.owner.kind != "Pod" and not stake.owner.is_daemon_set and stake.owner not in OWN
-        if is_replaced and stake.displaced > 0 and digest(stake.owner) in baseline.stable:
-            yield stake
+def _counts_with_moving_pods(baseline: WorkloadBaseline, record: BatchBaseline) -> Iterator[PodCounts]:
+    """Yield the counts of the stable workloads whose pods the batch evicts."""
+    for counts in record.stakes:
+        is_replaced = counts.owner.kind != "Pod" and not counts.owner.is_daemon_set and counts.owner not in OWN
+        if is_replaced and counts.displaced > 0 and digest(counts.owner) in baseline.stable:
+            yield counts
 
 
-def _must_leave(pod: PodView, record: BatchStakes, stake: Stake, kept: Collection[str]) -> bool:
+def _must_leave(pod: PodView, record: BatchBaseline, counts: PodCounts, kept: Collection[str]) -> bool:
     """Return whether a pod has been on a host of the batch since before the batch, and the drain is to evict it."""
-    return pod.node in record.batch and pod.created <= stake.newest and pod.uid not in kept
+    return pod.node in record.batch and pod.created <= counts.newest and pod.uid not in kept
 
 
 # The end

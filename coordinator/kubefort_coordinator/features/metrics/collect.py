@@ -58,7 +58,7 @@ _ADDRESS_FAULTS = (
 
 
 @dataclass
-class _Collector:
+class _MetricCollector:
     """Presents one metric to prometheus_client, which renders only collectors."""
 
     family: Family
@@ -82,7 +82,7 @@ class Page:
                 families[metric] = family_class(metric.name, metric.help, labels=metric.labels)
             families[metric].add_metric(label_values, value)
         for metric, family in families.items():
-            text = generate_latest(_Collector(family))
+            text = generate_latest(_MetricCollector(family))
             if metric in self._pieces:  # its first piece has the header
                 _help_line, _type_line, sample_lines = text.split(b"\n", 2)
                 self._pieces[metric].append(sample_lines)

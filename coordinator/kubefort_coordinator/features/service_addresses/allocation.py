@@ -60,7 +60,7 @@ def allocate(
     pools = {pool.name: pool for pool in settings.all_pools} if settings else {}
     usable = _pool_names_by_address(pools.values(), reserved)
     result = Allocation()
-    applicants: list[_Applicant] = []
+    applicants: list[_RequestingService] = []
     # The addresses that other load balancers have given out.
     foreign: set[str] = set()
 
@@ -76,7 +76,7 @@ def allocate(
         if is_served:
             result.addresses[service.key] = ()
             try:
-                applicants.append(_Applicant(service, _requested_addresses(service)))
+                applicants.append(_RequestingService(service, _requested_addresses(service)))
             except ValueError as error:
                 result.problems.append(problem(service.key, findings.INVALID_ADDRESS_REQUEST, str(error)))
         elif has_status_from_kubefort:
@@ -181,7 +181,7 @@ def _family(address: str) -> int:
 
 
 @dataclass
-class _Applicant:
+class _RequestingService:
     """A Service that Kubefort serves, with the addresses that it requests and those that it has, by IP version."""
 
     service: LoadBalancerService
@@ -205,7 +205,7 @@ class _Owners:
         self._requesters_by_namespace: Counter[str] = Counter()
         self._requesters_by_namespace_and_key: Counter[tuple[str, str]] = Counter()
 
-    def add(self, applicant: _Applicant) -> None:
+    def add(self, applicant: _RequestingService) -> None:
         service = applicant.service
         self.services.append(service)
         self._ports |= service.ports
@@ -216,7 +216,7 @@ class _Owners:
             if service.sharing_key:
                 self._requesters_by_namespace_and_key[service.namespace, service.sharing_key] += 1
 
-    def sharing_blocker(self, applicant: _Applicant) -> str | None:
+    def sharing_blocker(self, applicant: _RequestingService) -> str | None:
         """Return why a Service cannot share the address, or None if it can."""
         service = applicant.service
         first_owner = self.services[0]
@@ -237,7 +237,7 @@ class _Owners:
             )
         return None
 
-    def _all_consent(self, applicant: _Applicant) -> bool:
+    def _all_consent(self, applicant: _RequestingService) -> bool:
         """Return whether each owner has the applicant's sharing key, or both request the address from one namespace.
 
         Without this rule, a tenant could open ports on the address of another.
@@ -281,7 +281,7 @@ class _Allocator:
         # (pool name, IP version) → the addresses that no Service requests, in order. Some may have been taken since.
         self._unrequested: defaultdict[tuple[str, int], deque[str]] = defaultdict(deque)
 
-    def run(self, applicants: list[_Applicant], result: Allocation) -> None:
+    def run(self, applicants: list[_RequestingService], result: Allocation) -> None:
         """Give the applicants their addresses, and add those and the problems to `result`."""
         self._keep_existing_addresses(applicants)
         self._collect_unrequested(applicants)
@@ -292,7 +292,7 @@ class _Allocator:
             result.addresses[service.key] = tuple(applicant.assigned[family] for family in families)
         result.owners = {address: owners.services for address, owners in self._owners.items()}
 
-    def _keep_existing_addresses(self, applicants: list[_Applicant]) -> None:
+    def _keep_existing_addresses(self, applicants: list[_RequestingService]) -> None:
         """Let the Services keep their addresses, in three rounds from the strongest claim to the weakest."""
         recorded_by_service: dict[str, list[str]] = {}
         for address, key in self._recorded.items():
@@ -311,7 +311,7 @@ class _Allocator:
         for applicant in applicants:
             self._assign_if_possible(applicant, recorded_by_service.get(applicant.service.key, ()))
 
-    def _collect_unrequested(self, applicants: list[_Applicant]) -> None:
+    def _collect_unrequested(self, applicants: list[_RequestingService]) -> None:
         """Queue the free addresses for the Services that accept any. Requested ones are held back."""
         requested: set[str] = set()
         for applicant in applicants:
@@ -320,7 +320,7 @@ class _Allocator:
             if address in self._free and address not in requested:
                 self._unrequested[pool_name, _family(address)].append(address)
 
-    def _assign_if_possible(self, applicant: _Applicant, addresses: Iterable[str]) -> None:
+    def _assign_if_possible(self, applicant: _RequestingService, addresses: Iterable[str]) -> None:
         """Give a Service those of the addresses that it needs and may have."""
         for address in addresses:
             family = _family(address)
@@ -334,7 +334,7 @@ class _Allocator:
                 shared = self._shared_addresses.setdefault((sharing_key, family), {})
                 shared[address] = None  # a dict serves as an ordered set
 
-    def _may_have(self, applicant: _Applicant, address: str) -> bool:
+    def _may_have(self, applicant: _RequestingService, address: str) -> bool:
         """Return whether the address is in the Service's pool, and is free or can be shared."""
         if address not in self._free:
             owners = self._owners.get(address)
@@ -342,7 +342,7 @@ class _Allocator:
                 return False
         return self._is_in_pool(applicant, address)
 
-    def _is_in_pool(self, applicant: _Applicant, address: str) -> bool:
+    def _is_in_pool(self, applicant: _RequestingService, address: str) -> bool:
         """Return whether the address is in the pool that the Service names, or in any pool if it names none."""
         if address not in self._usable:
             return False
@@ -355,7 +355,7 @@ class _Allocator:
         """Return the names of the pools from which a Service gets an address that it does not request."""
         return [service.pool] if service.pool else self._automatic_pools
 
-    def _assign_missing(self, applicant: _Applicant) -> list[Finding]:
+    def _assign_missing(self, applicant: _RequestingService) -> list[Finding]:
         """Give a Service the addresses that it lacks, and return the problems. RequireDualStack gets all or none."""
         service = applicant.service
         if service.pool and service.pool not in self._pools:
@@ -385,7 +385,7 @@ class _Allocator:
                 problems.append(shortage)
         return problems
 
-    def _explain_refused_request(self, applicant: _Applicant, address: str) -> Finding:
+    def _explain_refused_request(self, applicant: _RequestingService, address: str) -> Finding:
         """Return why a Service does not get the address that it requests."""
         service = applicant.service
         if not self._is_in_pool(applicant, address):
@@ -399,7 +399,7 @@ class _Allocator:
                 message += f"; {blocker}"
         return problem(service.key, findings.ADDRESS_IN_USE, message)
 
-    def _explain_shortage(self, applicant: _Applicant, family: int) -> Finding | None:
+    def _explain_shortage(self, applicant: _RequestingService, family: int) -> Finding | None:
         """Return why no address of an IP version is left for a Service, or None if it can do without one."""
         service = applicant.service
         pool_names = self._pools_for(service)
@@ -416,7 +416,7 @@ class _Allocator:
             message += f"; choose another pool with the annotation {POOL_ANNOTATION}"
         return problem(service.key, findings.POOL_EXHAUSTED, message)
 
-    def _choose_address(self, applicant: _Applicant, family: int) -> str | None:
+    def _choose_address(self, applicant: _RequestingService, family: int) -> str | None:
         """Return an address that the Service can share, or the first free one that no Service requests, or None."""
         shared = self._shared_addresses.get((applicant.service.sharing_key, family), ())
         for address in islice(shared, MAX_TRIED):

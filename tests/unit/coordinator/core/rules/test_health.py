@@ -8,7 +8,7 @@ import pytest
 from kubefort.model.document import encode
 from kubefort.model.operations.operation import GateSettings
 from kubefort_coordinator.core.rules import health
-from kubefort_coordinator.core.rules.health import BatchStakes, WorkloadBaseline
+from kubefort_coordinator.core.rules.health import BatchBaseline, WorkloadBaseline
 from kubefort_coordinator.core.rules.view import LastRun, OwnerState, PodView, View
 from msgspec import structs
 
@@ -17,7 +17,7 @@ from tests.support.coordinator.views import LATER, NOW, pods, view, workload
 GATE = GateSettings()
 CRASH = LastRun(seconds=20.0, restarted_at=NOW - 5)
 CHANGED = OwnerState(wanted=2, spec_hash="second")
-BATCH = BatchStakes("reboot", batch=("a",), visited=("a",))
+BATCH = BatchBaseline("reboot", batch=("a",), visited=("a",))
 EVERYWHERE = structs.replace(BATCH, everywhere=True)
 ROLLBACK = structs.replace(BATCH, is_rollback=True)
 
@@ -64,21 +64,21 @@ def baseline_of(before: list[PodView], *, is_repair: bool = False) -> WorkloadBa
     ],
 )
 def test_missing_pods(
-    record: BatchStakes, before: list[PodView], after: list[PodView], wanted: int | OwnerState | None, is_held: bool
+    record: BatchBaseline, before: list[PodView], after: list[PodView], wanted: int | OwnerState | None, is_held: bool
 ) -> None:
-    record = health.take_stakes(view(before), record, NOW)
+    record = health.count_pods(view(before), record, NOW)
     now = view(after, wanted={"web": wanted})
-    waits = health.missing(now, record, health.short_stakes(now, record, GATE))
+    waits = health.missing(now, record, health.short_of_pods(now, record, GATE))
     assert list(waits) == ([workload("web")] if is_held else [])
-    assert health.short_stakes(now, record, GateSettings(ignored_workloads=("shop/web",))) == []
+    assert health.short_of_pods(now, record, GateSettings(ignored_workloads=("shop/web",))) == []
 
 
 def test_scaling_does_not_count_once_the_displaced_pods_are_back() -> None:
-    record = health.take_stakes(view(pods("web", "abcd")), BATCH, NOW)
+    record = health.count_pods(view(pods("web", "abcd")), BATCH, NOW)
     recovered = health.after_recovery(view(pods("web", "bbcd")), record)
     scaled_up_again = view(pods("web", "bc") + new_pods("--"))
-    assert health.short_stakes(scaled_up_again, record, GATE)
-    assert not health.short_stakes(scaled_up_again, recovered, GATE)
+    assert health.short_of_pods(scaled_up_again, record, GATE)
+    assert not health.short_of_pods(scaled_up_again, recovered, GATE)
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_the_uptime_check(after: list[PodView], state: int | OwnerState, uptimes
 )
 def test_a_pod_that_has_yet_to_reach_the_scheduler(after: list[PodView], is_under_way: bool) -> None:
     before = pods("web", "a")
-    record = health.take_stakes(view(before), BATCH, NOW)
+    record = health.count_pods(view(before), BATCH, NOW)
     assert bool(health.pods_under_way(view(after), baseline_of(before), record, kept=())) == is_under_way
 
 
@@ -191,8 +191,8 @@ def test_the_records_stay_small_and_a_tenant_cannot_push_another_one_out() -> No
         owner = pod.owner._replace(namespace="flood", name=f"{number:0253}")
         flood.append(replace(pod, owner=owner, workload=owner))
     cluster = View([*flood, pod])
-    stakes = health.take_stakes(cluster, BATCH, NOW)
+    batch_baseline = health.count_pods(cluster, BATCH, NOW)
     baseline = health.take_baseline(cluster, "reboot", NOW)
-    assert max(len(encode(stakes)), len(encode(baseline))) < 2**20
-    assert pod.owner in [stake.owner for stake in stakes.stakes]
+    assert max(len(encode(batch_baseline)), len(encode(baseline))) < 2**20
+    assert pod.owner in [counts.owner for counts in batch_baseline.stakes]
     assert health.digest(pod.owner) in baseline.stable
