@@ -485,7 +485,7 @@ def _proxy_subnet_problems(config: Config) -> Iterator[ConfigProblem]:
         for subnet in subnets:
             address, _, prefix_length = subnet.partition("/")
             if subnet and not (parse_address(address) and is_number(prefix_length)):
-                yield ConfigProblem(field, f'"{address}" must be a subnet in CIDR notation')
+                yield ConfigProblem(field, f'"{subnet}" must be a subnet in CIDR notation')
 
 
 def _sync_period_problems(config: Config) -> Iterator[ConfigProblem]:

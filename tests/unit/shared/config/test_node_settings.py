@@ -122,6 +122,11 @@ def test_kube_proxy_settings(version: str, text: str, expected: list[tuple[str, 
     assert found(version, kube_proxy=yaml.safe_load(text)) == [(kind, f"kubeProxy.{path}") for kind, path in expected]
 
 
+def test_invalid_subnet_is_quoted_whole() -> None:
+    (problem,) = validate(Cluster("v1.34.3", kube_proxy={"clusterCIDR": "10.0.0.0/x"}), ())
+    assert '"10.0.0.0/x"' in problem.message
+
+
 def node_ip(value: str) -> dict[str, Any]:
     return {"components": {"kubelet": ComponentSettings(extra_args={"node-ip": value})}}
 
