@@ -261,8 +261,9 @@ def foreign_routers(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[
         hint = "change the VRID of that router (keepalived: virtual_router_id)"
     else:
         taken = {router.vrid for router in observed.speakers}
-        higher_free = [vrid for vrid in range(vip.vrid + 1, 256) if vrid not in taken]
-        suggestion = min(higher_free, default=1)
+        free = [vrid for vrid in range(1, 256) if vrid not in taken]
+        higher_free = [vrid for vrid in free if vrid > vip.vrid]
+        suggestion = min(higher_free or free, default=1)
         hint = f"set `vrid: {suggestion}` under `vip:` in cluster.yaml, then run `kfctl init --config=cluster.yaml`"
     checks = []
     for router in observed.speakers:

@@ -202,6 +202,12 @@ def router(address: str, vrid: int) -> ObservedRouter:
     )
 
 
+def test_a_lower_vrid_is_suggested_only_if_it_is_free() -> None:
+    observed = VipProbe(speakers=(router("192.0.2.8", 255), router("192.0.2.9", 1)), in_use="")
+    (foreign,) = checks.foreign_routers(MASTER, msgspec.structs.replace(VIP, vrid=255), observed)
+    assert "`vrid: 2`" in foreign.hint
+
+
 def test_foreign_routers_with_same_vrid_are_reported_with_a_free_vrid() -> None:
     observed = VipProbe(speakers=(router("192.0.2.8", 51), router("192.0.2.9", 52), router("192.0.2.2", 51)), in_use="")
     first, second = checks.foreign_routers(MASTER, VIP, observed)
