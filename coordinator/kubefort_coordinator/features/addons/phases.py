@@ -305,6 +305,7 @@ class PutBackObjects(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         is_requested_by_operator = self.permissions  # an unattended repair never grants permissions
+        refs: Collection[ObjectRef]
         try:
             await own_objects.check(coordinator, coordinator.kubernetes())  # updates CoreObjects.missing
             if is_requested_by_operator:
