@@ -45,7 +45,7 @@ FORMER_ROLE_KEY = "node-role.kubernetes.io/master"
 NO_BALANCERS = "node.kubernetes.io/exclude-from-external-load-balancers"
 
 _VERSION = re.compile(
-    r"v?(?P<major>[0-9]{1,9})\.(?P<minor>[0-9]{1,9})\.(?P<patch>[0-9]{1,9})(?P<suffix>[-+][0-9A-Za-z.+-]+)?"
+    r"v?(?P<major>[0-9]{1,9})\.(?P<minor>[0-9]{1,9})\.(?P<patch>[0-9]{1,9})(?P<suffix>[-+][0-9A-Za-z.+-]{1,100})?"
 )
 
 
@@ -59,6 +59,11 @@ class Version:
 
     def __str__(self) -> str:
         return f"v1.{self.minor}.{self.patch}{self.suffix}"
+
+
+def is_version(text: str) -> bool:
+    """Return whether text has the form of a version, supported or not. Such text is safe as a file name."""
+    return _VERSION.fullmatch(text) is not None
 
 
 def parse(text: str) -> Version:

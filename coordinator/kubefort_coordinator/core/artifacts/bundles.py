@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
+from kubefort.model import versions
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.releases.bundle import (
     MANIFEST,
@@ -140,7 +141,8 @@ class Bundles:
         self._manifests.pop(version, None)
 
     def has(self, version: str) -> bool:
-        return (self._directory / version / MANIFEST).is_file()
+        """Return whether a bundle is stored. `version` can be any text from a request."""
+        return versions.is_version(version) and (self._directory / version / MANIFEST).is_file()
 
     def with_manifest(self, manifest: Manifest) -> Bundles:
         """Return a view whose `get` and `artifacts` answer as if this bundle had been added."""
@@ -161,11 +163,10 @@ class Bundles:
     def get(self, version: str) -> Manifest:
         """Return the manifest of the bundle for a Kubernetes version. Raises Refused if there is none."""
         if version not in self._manifests:
-            directory = self._directory / version
-            if not (directory / MANIFEST).is_file():
+            if not self.has(version):
                 hint = f"run `kfctl bundle create {version} --output-dir DIR`, then `kfctl bundle add DIR`"
                 raise Refused(f"there is no bundle for {version}", hint)
-            self._manifests[version] = read_manifest(directory)
+            self._manifests[version] = read_manifest(self._directory / version)
         return self._manifests[version]
 
     def artifacts(self, version: str) -> tuple[Artifact, ...]:

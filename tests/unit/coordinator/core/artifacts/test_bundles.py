@@ -181,3 +181,14 @@ def test_helm_runs_on_the_coordinator_and_is_not_offered_to_hosts(bundles: Bundl
     helm = bundles.executable("v1.36.2", "helm")
     assert helm is not None
     assert (helm.read_bytes(), bundles.artifacts("v1.36.2")) == (b"a helm", ())
+
+
+@pytest.mark.parametrize("text", ["9" * 5000, "v1.36.2-" + "9" * 5000, "../outside", "v1.36.2\0"])
+def test_text_that_is_no_version_names_no_bundle(tmp_path: Path, text: str) -> None:
+    (tmp_path / "bundles").mkdir()
+    (tmp_path / "outside").mkdir()
+    (tmp_path / "outside/manifest.json").touch()
+    bundles = Bundles(tmp_path / "bundles")
+    assert not bundles.has(text)
+    with pytest.raises(Refused):
+        bundles.get(text)
