@@ -41,6 +41,7 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.migrations import is_outdated, migrate
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
+from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.core.util.timers import Activity, Timers
 
@@ -115,6 +116,16 @@ class Coordinator:
     def forget(self, kind: type) -> None:
         """Start again with a new instance of `memory(kind)`."""
         self._memory.pop(kind, None)
+
+    def forget_removed_hosts(self) -> None:
+        """Drop what is in memory about hosts that have no record.
+
+        The scheduler repeats this, because a call or a check that outlasts a removal adds its host again.
+        """
+        names = {host.name for host in self.records.hosts()}
+        for component in (self.sessions, self.questions, self.connectivity, self.events, self.terms, self.publisher):
+            component.keep_only(names)
+        mappings.keep_only(names, self.budgets, self.downloads.limiters)
 
     def _wake_all(self) -> None:
         """Wake everything that waits for a change, including the stream of each host."""

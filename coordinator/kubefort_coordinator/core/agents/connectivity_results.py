@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from kubefort.model.hosts.connectivity import Step
 
+from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.budget import TokenBucket
 
 Kind = Literal["failed", "slow", "refused"]
@@ -72,6 +73,11 @@ class ConnectivityResults:
         if was_slow and previous is not None and previous.boot_id == result.boot_id:
             result = _with_uncleared_failures(result, previous)
         self.by_node[node] = result
+
+    def keep_only(self, nodes: Set[str]) -> None:
+        """Forget the results of all other nodes."""
+        mappings.keep_only(nodes, self.by_node)
+        self.not_started &= nodes
 
     def passes(self, node: str, needed: Collection[Step]) -> bool:
         """Return whether the node was checked, and has no open fault in these steps."""

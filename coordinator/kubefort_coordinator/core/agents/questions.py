@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -22,7 +22,7 @@ from kubefort.v1.fleet_pb2 import ProbeHost
 
 from kubefort_coordinator.core.agents.log_relay import LogRelay
 from kubefort_coordinator.core.agents.traffic_pause import TrafficPauses
-from kubefort_coordinator.core.util import background
+from kubefort_coordinator.core.util import background, mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 
 Question = TypeVar("Question")
@@ -111,6 +111,10 @@ class RemoteChecks(Generic[Question, Answer]):
         self._overdue.pop(host, None)  # the host answers again, so later questions get their full timeout
         entry.answer.set_result(answer)
 
+    def keep_only(self, hosts: Set[str]) -> None:
+        """Forget the silence of all other hosts, unless a caller still waits for them."""
+        mappings.keep_only(hosts | self._open.keys(), self.silent, self.unanswered, self._overdue)
+
 
 class Questions:
     """The open requests of each kind. `notifier` returns what wakes a host's stream."""
@@ -127,6 +131,11 @@ class Questions:
         )
         self.probes: RemoteChecks[ProbeHost, tuple[Life, str]] = RemoteChecks(notifier)
         self.keys: RemoteChecks[tuple[str, ...], Sequence[tuple[str, bytes]]] = RemoteChecks(notifier)
+
+    def keep_only(self, hosts: Set[str]) -> None:
+        """Forget the unanswered questions of all other hosts."""
+        for checks in (self.preflight, self.health, self.pods, self.probes, self.keys):
+            checks.keep_only(hosts)
 
     async def ask_health(self, host: str) -> HostHealth:
         """Return a host's health now. Raises TimeoutError after BUSY_GRACE_S.

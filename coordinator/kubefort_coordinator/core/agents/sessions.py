@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from dataclasses import dataclass
 
 import msgspec
@@ -39,6 +39,7 @@ class AgentSession:
         source: The IP address from which the agent last connected.
         is_current: Whether `status` arrived after the agent last connected.
         refused: Why a client with this host's certificate was rejected; `refused_hint` says what to do.
+        is_refusal_reported: Whether an event says why the agent's hello was refused.
         trusts: The digest of the CA bundle with which the agent last connected.
         paced: Whether the agent was told to report only changes.
         reports: How many statuses the agent has sent. Pings do not count.
@@ -58,6 +59,7 @@ class AgentSession:
     is_current: bool = False
     refused: str = ""
     refused_hint: str = ""
+    is_refusal_reported: bool = False
     trusts: str = ""
     paced: bool = False
     asked: int = 0
@@ -247,6 +249,13 @@ class AgentSessions:
         self._sessions.pop(host, None)
         self.troubled.discard(host)
         self._changed.notify()
+
+    def keep_only(self, hosts: Set[str]) -> None:
+        """Forget the sessions of all other hosts, once they have disconnected."""
+        for name in self._sessions.keys() - hosts:
+            if not self._sessions[name].connections:
+                del self._sessions[name]
+        self.troubled &= hosts
 
     def not_converged(self, name: str, generation: int) -> str | None:
         """Return None if the host has converged to this generation, otherwise a text that completes "waiting for"."""

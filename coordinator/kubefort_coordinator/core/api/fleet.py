@@ -84,8 +84,6 @@ class Fleet(FleetServiceServicer):
         self._runner = runner
         self._generations = ObservedGenerations(coordinator)
         self._streams = contested.Streams(coordinator, self._accept_status)
-        self._refusal_reported: set[str] = set()
-        self._limiters: dict[str, RateLimiter] = {}
 
     async def Connect(
         self, request_iterator: AsyncIterator[wire.ConnectRequest], context: Any
@@ -134,7 +132,7 @@ class Fleet(FleetServiceServicer):
     def _check_protocol(self, host: str, hello: wire.Hello) -> None:
         """Raise Refused if the agent's protocol version is not supported. Records one event per host."""
         if OLDEST <= hello.protocol <= PROTOCOL:
-            self._refusal_reported.discard(host)
+            self._coordinator.sessions.session(host).is_refusal_reported = False
             return
         outdated = "the coordinator" if hello.protocol > PROTOCOL else f"the agent on {host}"
         error = Refused(
@@ -146,8 +144,9 @@ class Fleet(FleetServiceServicer):
         raise error
 
     def _report_refusal_once(self, host: str, reason: str, error: Refused) -> None:
-        if host not in self._refusal_reported:
-            self._refusal_reported.add(host)
+        session = self._coordinator.sessions.session(host)
+        if not session.is_refusal_reported:
+            session.is_refusal_reported = True
             self._coordinator.events.warn_rarely(host, reason, f"{error.message}: {error.hint}")
 
     def _check_machine_id(self, host: str, machine_id: str) -> None:
@@ -300,7 +299,7 @@ class Fleet(FleetServiceServicer):
         self, request: wire.FetchArtifactRequest, context: Any
     ) -> AsyncIterator[wire.FetchArtifactResponse]:
         host = CALLER.get().name
-        limiter = self._limiters.setdefault(host, RateLimiter())
+        limiter = self._coordinator.downloads.limiters[host]
         async with (
             self._locate_file(request.sha256) as path,
             contextlib.aclosing(_send_file(self._coordinator, host, path, request.offset, limiter)) as chunks,

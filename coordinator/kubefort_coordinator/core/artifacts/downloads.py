@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
@@ -74,6 +74,7 @@ class DownloadQueue:
 
     def __init__(self, slots: int = SLOTS) -> None:
         self._slots = slots
+        self.limiters: defaultdict[str, RateLimiter] = defaultdict(RateLimiter)  # by host
         self._hosts: dict[str, _DownloadingHost] = {}
         self._urgent_queue: OrderedDict[_DownloadingHost, None] = OrderedDict()
         self._normal_queue: OrderedDict[_DownloadingHost, None] = OrderedDict()

@@ -29,6 +29,8 @@ class Scheduler(Controller):
         # This also collects the entries of local commands.
         coordinator.audit.flush()
         coordinator.uploads.expire()
+        coordinator.events.expire()
+        coordinator.forget_removed_hosts()
         waiting_for = await feature.prepare(coordinator, hooks.StartScheduled())
         if waiting_for or self._is_data_in_doubt():
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -37,6 +37,7 @@ from kubefort_coordinator.core.pki.keystore import Pki, may_fetch
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
+from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 
 if TYPE_CHECKING:
@@ -125,6 +126,10 @@ class Publisher:
         if host not in self._notifiers:
             self._notifiers[host] = Notifier()
         return self._notifiers[host]
+
+    def keep_only(self, hosts: Set[str]) -> None:
+        """Drop the notifiers of all other hosts. The deletion of a host's record has ended its stream."""
+        mappings.keep_only(hosts, self._notifiers)
 
     def invalidate(self, kind: str, name: str) -> None:
         """Handle a write to the store: for a host or a spec, wake the host's stream."""

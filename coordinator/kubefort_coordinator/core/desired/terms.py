@@ -11,7 +11,7 @@ Both rest on the host's word, so they affect only that host, and a host can dive
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from typing import NamedTuple
 
 from kubefort.errors import Refused
@@ -23,6 +23,7 @@ from kubefort_coordinator.core.desired.render import HOST_OWNED_FIELDS, changed_
 from kubefort_coordinator.core.desired.route_feed import RouteFeed
 from kubefort_coordinator.core.state.events import EventRecorder
 from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.util import mappings
 
 _NO_ROUTES = RouteTable(0, "")
 _NEVER_REVERTED = {"spec", "stage", "artifacts", "upgrade", "secrets", "key_versions", "rotating_keys"}
@@ -90,6 +91,10 @@ class Terms:
                 self._publisher.bump_generation(name, generation)
         elif predates_restore:
             self._check_divergence(name, _HeldState(generation, held), routes)
+
+    def keep_only(self, hosts: Set[str]) -> None:
+        """Forget whether any other host has diverged."""
+        mappings.keep_only(hosts, self._diverged, self._newer_routes)
 
     def _check_divergence(self, name: str, held: _HeldState, routes: RouteTable) -> None:
         """Mark a host as diverged if its spec or its routes are newer than the backup, and warn if it stays so."""

@@ -46,7 +46,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import detach, writes
-from kubefort_coordinator.core.phases.cordon import forget_stopped_drains
+from kubefort_coordinator.core.phases.cordon import forget_drain, forget_stopped_drains
 from kubefort_coordinator.core.phases.drain import POLL_INTERVAL_S
 from kubefort_coordinator.core.phases.evict import Eviction
 from kubefort_coordinator.core.phases.objects import ApplyObjects
@@ -60,6 +60,8 @@ LAST_SPEC_S = 1.0
 """Seconds for which a forced reset waits for the host to confirm that it will clean up."""
 VOLUMES_S = 10.0
 """Seconds for which a plan reads the PersistentVolumes."""
+LABELS_KEPT = 5000
+"""The number of removed hosts whose labels and taints are kept: enough for all nodes of the largest cluster."""
 
 
 def _require_removable(host: str, member_id: int, health: Sequence[MemberHealth], *, force: bool) -> None:
@@ -302,6 +304,8 @@ class DeleteHost(Phase):
             stored_files.prune(coordinator)
         feature.notice(coordinator, hooks.HostRemoved(self.host))
         coordinator.sessions.forget(self.host)
+        coordinator.timers.reset_all(self.host)
+        forget_drain(coordinator, self.host)
         return DONE
 
     def _delete_record(self, coordinator: Coordinator, host: HostRecord) -> None:
@@ -319,11 +323,19 @@ class DeleteHost(Phase):
         if record is None:
             return
         recipient = self.successor or self.host
-        node_metadata = {name: metadata for name, metadata in record.node_metadata.items() if name != recipient}
+        # A host that has joined has its labels in its own record.
+        node_metadata = {
+            name: metadata
+            for name, metadata in record.node_metadata.items()
+            if name != recipient and coordinator.records.host(name) is None
+        }
         by_default = msgspec.structs.replace(record, node_metadata=node_metadata).labels_and_taints_of(recipient)
         of_host = LabelsAndTaints(host.labels, host.taints, host.untainted)
         if of_host != by_default:
-            node_metadata[recipient] = of_host
+            if len(node_metadata) >= LABELS_KEPT:
+                oldest = min(node_metadata, key=lambda name: node_metadata[name].removed)
+                del node_metadata[oldest]
+            node_metadata[recipient] = msgspec.structs.replace(of_host, removed=coordinator.clock())
         coordinator.publisher.update_cluster(node_metadata=node_metadata)
 
 

@@ -34,7 +34,8 @@ LOG = log.get("audit")
 
 KEPT = {"changes": 2000, "calls": 200, "anonymous": 200}
 """The number of entries in a bucket."""
-REMOVED_HOSTS_KEPT = 1000
+REMOVED_KEPT = 1000
+"""The number of removed hosts, and of revoked operators, whose buckets are kept."""
 BATCH_S = 5.0
 """Seconds for which refused and repeated calls are counted in memory, so that a flood costs one write."""
 BATCH_ENTRIES = 20
@@ -176,21 +177,23 @@ class AuditLog:
             if store.get(_BUCKETS, bucket) is None:
                 # Only a new bucket makes their number grow, so prune once for every _PRUNE_INTERVAL new ones.
                 if next(self._new_buckets) % _PRUNE_INTERVAL == 0:
-                    self._prune_removed_hosts()
+                    self._prune_removed("calls", "host")
+                    self._prune_removed("calls", "operator")
+                    self._prune_removed("changes", "operator")
                 store.put(_BUCKETS, bucket, b"{}")
             store.put(kind, key, encode(entry))
             for old_key, _ in store.items(kind)[:-quota]:
                 store.delete(kind, old_key)
 
-    def _prune_removed_hosts(self) -> None:
-        """Delete the buckets of hosts that were removed, except the newest REMOVED_HOSTS_KEPT."""
+    def _prune_removed(self, quota_name: str, record_kind: str) -> None:
+        """Delete the buckets QUOTA_NAME/RECORD_KIND/NAME of users without a record, except the newest REMOVED_KEPT."""
         store = self._store
-        prefix = "calls/host/"
-        host_buckets = [name for name, _ in store.items(_BUCKETS) if name.startswith(prefix)]
-        if len(host_buckets) <= REMOVED_HOSTS_KEPT:
+        prefix = f"{quota_name}/{record_kind}/"
+        buckets = [name for name, _ in store.items(_BUCKETS) if name.startswith(prefix)]
+        if len(buckets) <= REMOVED_KEPT:
             return
-        orphaned = [bucket for bucket in host_buckets if store.get("host", bucket.removeprefix(prefix)) is None]
-        for bucket in orphaned[:-REMOVED_HOSTS_KEPT]:
+        orphaned = [bucket for bucket in buckets if store.get(record_kind, bucket.removeprefix(prefix)) is None]
+        for bucket in orphaned[:-REMOVED_KEPT]:
             for key, _ in store.items(f"{_BUCKETS}/{bucket}"):
                 store.delete(f"{_BUCKETS}/{bucket}", key)
             store.delete(_BUCKETS, bucket)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Set
 
 import msgspec
 from kubefort.errors import KubefortError
@@ -28,6 +28,10 @@ MAX_AHEAD_S = 60.0
 """An agent's event with a time outside these limits gets the time of its arrival."""
 REPEATS = 3
 REPEAT_INTERVAL_S = 600.0
+KEPT_S = 90 * 86400.0
+ALWAYS_KEPT = 200
+"""Events expire after KEPT_S, except for this many, so that a wrong clock or a long shutdown does not delete all."""
+EXPIRY_INTERVAL_S = 86400.0
 
 
 class EventRecorder:
@@ -41,6 +45,7 @@ class EventRecorder:
         # The number of events from agents with each of these reasons.
         self.applied = dict.fromkeys(APPLIED, 0)
         self._warning_times: dict[tuple[str, str], deque[float]] = {}
+        self._expired_at: float | None = None
 
     def record(self, host: str, reason: str, message: str, *, warning: bool = False) -> None:
         """Store and log an event. `host` is "" for an event about the whole cluster; `reason` is in CamelCase."""
@@ -71,6 +76,26 @@ class EventRecorder:
             self.flush()
         elif len(self._buffered) == 1:  # the first event of a batch starts its timer
             asyncio.get_running_loop().call_later(BATCH_S, self.flush)
+
+    def expire(self) -> None:
+        """Delete the events that are older than KEPT_S. Does nothing if it has run within EXPIRY_INTERVAL_S."""
+        now = self._clock()
+        if self._expired_at is not None and abs(now - self._expired_at) < EXPIRY_INTERVAL_S:
+            return
+        self._expired_at = now
+        times = [event.time for _, event in self._records.events()]
+        # Events are stored in about the order of their times, so the recent ones are those that were added last.
+        recent_count = sum(time > now - KEPT_S for time in times)
+        kept_count = max(recent_count, ALWAYS_KEPT)
+        if kept_count < len(times):
+            self._records.store.keep_newest_events(kept_count)
+
+    def keep_only(self, hosts: Set[str]) -> None:
+        """Forget when all other hosts have caused warnings. Their stored events stay."""
+        for host, reason in list(self._warning_times):
+            is_about_cluster = host == ""
+            if not is_about_cluster and host not in hosts:
+                del self._warning_times[host, reason]
 
     def flush(self) -> None:
         """Store the buffered events in one transaction. If the store fails, log the error and drop them."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Literal
+from typing import Literal, get_args
 
 Purpose = Literal[
     "addon-check",
@@ -65,6 +65,11 @@ class Timers:
         """Stop the timer. The next call to `elapsed` starts it from 0."""
         self._started.pop((purpose, subject), None)
         self._least_left.pop((purpose, subject), None)
+
+    def reset_all(self, subject: str) -> None:
+        """Stop all timers of a subject, such as a host that was removed."""
+        for purpose in get_args(Purpose):
+            self.reset(purpose, subject)
 
     def note_progress(self, purpose: Purpose, subject: str, left: int) -> None:
         """Start the timer again if less is `left` to do than at any earlier call since it was reset."""

@@ -19,6 +19,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.features.address_changes import host_addresses
 from kubefort_coordinator.features.address_changes.phases import announce, has_dropped_previous_addresses
 
@@ -91,7 +92,9 @@ async def annotate_nodes(coordinator: Coordinator, address_on_node: dict[str, st
     `address_on_node` remembers, by host name, what earlier calls have written. Raises Unavailable.
     """
     settings = coordinator.records.settings()
-    for host in coordinator.hosts.members():
+    members = coordinator.hosts.members()
+    mappings.keep_only({host.name for host in members}, address_on_node)
+    for host in members:
         may_know_only_an_old_address = host.joined or settings.moved
         if not may_know_only_an_old_address:
             continue

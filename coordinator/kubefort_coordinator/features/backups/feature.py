@@ -77,7 +77,7 @@ class Backups(Feature):
 
     def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
         if isinstance(event, hooks.ServerStarts):
-            snapshots.clear(coordinator)
+            snapshots.clear(coordinator.directory)
         elif isinstance(event, hooks.HostConnected) and event.held is not None:
             etcd_data.notice_copies(coordinator, event.host, event.held)
 

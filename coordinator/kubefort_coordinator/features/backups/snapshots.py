@@ -453,9 +453,9 @@ async def workspace(coordinator: Coordinator) -> AsyncIterator[Path]:
         await asyncio.to_thread(shutil.rmtree, work, ignore_errors=True)
 
 
-def clear(coordinator: Coordinator) -> None:
+def clear(state_directory: Path) -> None:
     """Delete the unencrypted data that a killed coordinator left behind."""
-    shutil.rmtree(directory(coordinator) / WORK, ignore_errors=True)
+    shutil.rmtree(state_directory / "snapshots" / WORK, ignore_errors=True)
 
 
 async def _healthy_endpoint(coordinator: Coordinator, etcd: EtcdClient) -> str:

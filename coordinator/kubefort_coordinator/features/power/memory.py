@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import Bmc, PowerReading
@@ -63,7 +63,7 @@ class PowerMemory:
         readings: The newest reading, with the BMC that it is from.
         fence_refusals: Why a missing host is not fenced.
         outage_at: When this coordinator found that its own host had booted while none was leading (monotonic).
-        locks: One for each BMC, by its address and port.
+        locks: One for each BMC that is in use, by its address and port.
         reads: Limits how many BMCs are read at the same time.
     """
 
@@ -71,5 +71,5 @@ class PowerMemory:
     absences: dict[str, Absence] = field(default_factory=dict)
     fence_refusals: dict[str, PowerRefusal] = field(default_factory=dict)
     outage_at: float | None = None
-    locks: defaultdict[tuple[str, int], asyncio.Lock] = field(default_factory=lambda: defaultdict(asyncio.Lock))
+    locks: WeakValueDictionary[tuple[str, int], asyncio.Lock] = field(default_factory=WeakValueDictionary)
     reads: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_READS))

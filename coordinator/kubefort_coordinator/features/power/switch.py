@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 
 from kubefort.errors import KubefortError
@@ -80,7 +81,8 @@ async def _ask(coordinator: Coordinator, host: HostRecord, action: Action) -> Po
     memory = coordinator.memory(PowerMemory)
     # Switching does not queue behind the reads of other BMCs.
     read_slot = memory.reads if action == "read" else contextlib.nullcontext()
-    async with read_slot, memory.locks[address.host, address.port]:
+    bmc_lock = memory.locks.setdefault((address.host, address.port), asyncio.Lock())
+    async with read_slot, bmc_lock:
         if action != "read":
             # What the records say about this switch must survive a crash before the power changes.
             await coordinator.records.store.durable()

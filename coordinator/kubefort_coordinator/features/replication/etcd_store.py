@@ -55,7 +55,10 @@ _ALL_ENTRIES = KeyRange("log/", "log0")
 _EVENT_KIND = ""
 
 Change = tuple[str, str, bytes | None]
-"""Kind, name and document. A document of None is a deletion. For _EVENT_KIND, the name is the event's owner."""
+"""Kind, name and document. A document of None is a deletion.
+
+For _EVENT_KIND, the name is the event's owner or, in a deletion, the number of events to keep.
+"""
 
 
 class Head(Document, frozen=True):
@@ -213,6 +216,10 @@ class EtcdStore(SqliteStore):
         with self._logging_change((_EVENT_KIND, owner, body)):
             return super().add_event(body, owner)
 
+    def keep_newest_events(self, count: int) -> None:
+        with self._logging_change((_EVENT_KIND, str(count), None)):
+            super().keep_newest_events(count)
+
     @contextlib.contextmanager
     def _logging_change(self, change: Change) -> Iterator[None]:
         with self.transaction():
@@ -232,7 +239,9 @@ class EtcdStore(SqliteStore):
             self._changes = None
 
     def _apply(self, kind: str, name: str, body: bytes | None) -> None:
-        if body is None:
+        if body is None and kind == _EVENT_KIND:
+            self.keep_newest_events(int(name))
+        elif body is None:
             self.delete(kind, name)
         elif kind == _EVENT_KIND:
             self.add_event(body, owner=name)

@@ -29,6 +29,7 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.backup import roll_back, take_over
 from kubefort_coordinator.features.etcd_repair.defragment_phases import SPACE_FREED
 from kubefort_coordinator.features.power import announcements
@@ -84,6 +85,7 @@ class LeaderElection:
         """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
         if (self.directory / paths.FORCE_TAKEOVER.name).exists():
             notify("READY=1")  # asking hosts that are lost takes a while
+        snapshots.clear(self.directory)  # a leader that was killed may never lead again
         roll_back(self.directory)
         self._take_over_if_forced()
         while True:

@@ -30,8 +30,9 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT
+from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE
 from kubefort_coordinator.features.replication.election import LEADER, campaign
-from kubefort_coordinator.features.replication.etcd_store import PREFIX, EtcdStore
+from kubefort_coordinator.features.replication.etcd_store import PREFIX, EtcdStore, Head
 from kubefort_coordinator.features.replication.keyspace import ABSENT, EtcdAccess, KeyRange, Keyspace
 
 REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
@@ -95,7 +96,7 @@ class Replica:
         also writes the replicated key files to disk.
         """
         self.sees_leader = False  # also if catching up raises
-        head = self.store.catch_up()
+        head = self._catch_up()
         self.sees_leader = bool(self._keys.get(LEADER))
 
         is_log_empty = head.last == 0
@@ -108,7 +109,7 @@ class Replica:
                 self.require_no_competing_leader(timeout=0.5)
                 self.store.leadership = campaign(self._keys, self.config.address)
                 if self.is_leader:
-                    head = self.store.catch_up()  # the previous leader's final writes
+                    head = self._catch_up()  # the previous leader's final writes
         else:
             self._vacant_since = None
 
@@ -120,6 +121,29 @@ class Replica:
             self._write_key_files()
             self._key_files_entry = head.last
         return False
+
+    def _catch_up(self) -> Head:
+        """Apply the new log entries, and delete the files of the snapshots that they delete. Return the head.
+
+        This host has such files from its terms as the leader. A file that merely has no record stays: the state may
+        be from a backup that is older than the snapshot.
+        """
+        # The first entries of an epoch replace all records, which says nothing about the snapshots.
+        follows_this_log = self.store.applied_index.last > 0
+        recorded_files = []
+        if follows_this_log:
+            snapshot_files = self._directory.glob(f"snapshots/*{SNAPSHOT_SUFFIX}")
+            recorded_files = [file for file in snapshot_files if self._is_recorded(file)]
+        head = self.store.catch_up()
+        for file in recorded_files:
+            if not self._is_recorded(file):
+                with contextlib.suppress(OSError):  # a leftover must not keep this coordinator from leading
+                    files.remove(file)
+        return head
+
+    def _is_recorded(self, snapshot_file: Path) -> bool:
+        name = snapshot_file.name.removesuffix(SNAPSHOT_SUFFIX)
+        return SNAPSHOT_TABLE.get(Records(self.store), name) is not None
 
     def _has_waited_for_others(self, vacant_since: float) -> bool:
         """Return whether coordinators that are better suited to lead have had their time to campaign."""

@@ -14,7 +14,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_for_all
 from kubefort_coordinator.core.engine.queue import RECONNECT_S
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, OperatorRecord
-from kubefort_coordinator.features.replication.etcd_store import PREFIX
+from kubefort_coordinator.features.replication.etcd_store import HEAD, PREFIX
 from kubefort_coordinator.features.replication.memory import ReplicationMemory
 
 ROOT = "root@control-planes"
@@ -162,6 +162,10 @@ def begin_epoch(coordinator: Coordinator) -> int:
     """
     epoch = int(coordinator.clock() * 1000)
     ensure_keys(coordinator, epoch)
+    if coordinator.store_kind == "sqlite":
+        # How far this host has read the logs of earlier epochs no longer matters.
+        for earlier_log, _ in coordinator.records.store.items(HEAD):
+            coordinator.records.store.delete(HEAD, earlier_log)
     if not coordinator.records.require_cluster().store_epoch:
         coordinator.sessions.expect_reconnect()
     coordinator.publisher.update_cluster(store_epoch=epoch)

@@ -30,6 +30,7 @@ from kubefort_coordinator.core.api.transport.limits import (
 )
 from kubefort_coordinator.core.api.transport.listener import FairListener
 from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.budget import TokenBucket
 
 _DOWNLOAD = "/kubefort.v1.FleetService/FetchArtifact"
@@ -225,7 +226,13 @@ class MeteringInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc, unu
     def _viewer_budget(self) -> _ViewerBudget | None:
         """Return the time budget of the current call's client, or None if it is not a viewer."""
         account = CONNECTION.get().account
-        return self._viewers[account.name] if account.quota is self._listener().limits.viewer else None
+        if account.quota is not self._listener().limits.viewer:
+            return None
+        if account.name not in self._viewers:
+            # Only a new viewer adds a budget, so this is the time to drop those of revoked operators.
+            accounts = {f"operator/{operator.name}" for operator in self._records.operators()}
+            mappings.keep_only(accounts, self._viewers)
+        return self._viewers[account.name]
 
     def _has_valid_key(self, caller: Caller) -> bool:
         try:

@@ -191,7 +191,7 @@ class KubernetesClient:
                     failure = error
                 continue
             # Remember the server that responded, to try it first next time.
-            self._connections.responded[self.servers] = index
+            self._connections.note_response(self.servers, index)
             return result
         raise failure
 

@@ -32,6 +32,7 @@ import httpx  # noqa: E402
 
 logging.getLogger("httpx").setLevel(logging.WARNING)  # httpx logs every request at level INFO.
 
+SERVER_LISTS_KEPT = 64
 IDLE_S = 30.0
 """Well below the 90 seconds after which the API server closes an idle connection."""
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
@@ -90,13 +91,20 @@ class ConnectionPool:
     A connection belongs to one TLS context, so new credentials or a new CA never use an old one.
 
     Attributes:
-        responded: For each list of servers, the position of the one that responded last.
+        responded: For each recent list of servers, the position of the one that responded last.
     """
 
     def __init__(self) -> None:
         self.responded: dict[tuple[str, ...], int] = {}
         # One httpx client for each connection: its own pool closes an idle connection only at the next request.
         self._idle: dict[_PoolKey, dict[httpx.AsyncClient, asyncio.TimerHandle]] = {}
+
+    def note_response(self, servers: tuple[str, ...], position: int) -> None:
+        """Remember which of the servers has responded."""
+        self.responded[servers] = position
+        if len(self.responded) > SERVER_LISTS_KEPT:  # each new address of a control-plane host adds lists
+            oldest = next(iter(self.responded))
+            del self.responded[oldest]
 
     def take(self, key: _PoolKey) -> httpx.AsyncClient | None:
         """Remove and return the connection that was used last, if any."""

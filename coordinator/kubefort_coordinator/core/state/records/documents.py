@@ -175,11 +175,15 @@ class Cordon(Document, frozen=True):
 
 
 class LabelsAndTaints(Document, frozen=True):
-    """The labels and taints that an operator sets on a node."""
+    """The labels and taints that an operator sets on a node.
+
+    `removed` is when the host that had them was removed, in seconds since 1970, or 0 if that is unknown.
+    """
 
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     untainted: bool = False
+    removed: float = 0.0
 
 
 class Rotation(Document, frozen=True):

@@ -45,6 +45,10 @@ class Store(Protocol):
         """
         ...
 
+    def keep_newest_events(self, count: int) -> None:
+        """Delete all events but the `count` that were added last."""
+        ...
+
     def events(self, after: int = 0) -> list[tuple[int, bytes]]:
         """Return (number, event) for each event whose number is greater than `after`, oldest first."""
         ...

@@ -176,6 +176,10 @@ class SqliteStore:
         self._execute("DELETE FROM events WHERE number=?", (number,))
         return int(size)
 
+    def keep_newest_events(self, count: int) -> None:
+        statement = "DELETE FROM events WHERE number NOT IN (SELECT number FROM events ORDER BY number DESC LIMIT ?)"
+        self._execute(statement, (count,))
+
     def events(self, after: int = 0) -> list[tuple[int, bytes]]:
         rows = self._execute("SELECT number, body FROM events WHERE number > ? ORDER BY number", (after,))
         return [(int(number), bytes(body)) for number, body in rows]

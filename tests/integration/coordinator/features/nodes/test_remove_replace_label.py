@@ -9,6 +9,8 @@ import grpc.aio
 import pytest
 from kubefort.model.operations.operation import DrainSettings, LabelArguments, NodeChange, ResetArguments
 from kubefort.model.settings.cluster import HostEntry, Taint
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records.documents import LabelsAndTaints
 
 from tests.support.coordinator.running import ENTRIES, Running
 
@@ -129,6 +131,58 @@ async def test_a_dead_control_plane_is_replaced(running: Running, monkeypatch: p
     assert world.coordinator.publisher.spec("cp-4").node.labels == {"rack": "7"}
     assert not running.fakes.kubernetes.nodes["cp-4"]["spec"].get("taints")
     assert world.coordinator.records.require_cluster().node_metadata.keys() == {"cp-4"}
+
+
+def places_that_name(host: str, coordinator: Coordinator) -> list[str]:
+    """Return the attributes of the coordinator and of its components that have an entry for a host."""
+    attributes = dict(vars(coordinator))
+    components = {**vars(coordinator), **vars(coordinator.questions)}
+    for component_name, component in components.items():
+        for name, value in getattr(component, "__dict__", {}).items():
+            attributes[f"{component_name}.{name}"] = value
+    places = []
+    for name, value in attributes.items():
+        if not isinstance(value, dict | set):
+            continue
+        if any(key == host or (isinstance(key, tuple) and host in key) for key in value):
+            places.append(name)
+    return places
+
+
+async def test_a_removed_host_leaves_nothing_in_memory(running: Running) -> None:
+    await running.bootstrap(WORKERS)
+    coordinator = running.world.coordinator
+    coordinator.events.warn_rarely("w-1", "ClockSkew", "the clock is wrong")
+    coordinator.timers.elapsed("snapshot-copy", "w-1")
+    with pytest.raises(TimeoutError):
+        await coordinator.questions.keys.ask("w-1", (), timeout=0.0, if_silent=0.0)
+
+    removal = await running.start("reset", ResetArguments("w-1", drain=REMOVE))
+    assert (await running.end(removal.id)).status == "succeeded"
+    assert "budgets" in places_that_name("w-1", coordinator)
+
+    def is_forgotten() -> bool:
+        coordinator.forget_removed_hosts()
+        return not places_that_name("w-1", coordinator)
+
+    await running.world.until(is_forgotten)
+    assert {"budgets", "sessions._sessions", "publisher._notifiers"} <= set(places_that_name("w-2", coordinator))
+
+
+async def test_labels_are_kept_only_for_the_last_removed_hosts(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kubefort_coordinator.core.operations.reset.LABELS_KEPT", 2)
+    await running.bootstrap(WORKERS)
+    coordinator = running.world.coordinator
+    coordinator.publisher.update_host("w-1", labels={"rack": "7"})
+    removal_times = {"a-newer": 2.0, "b-older": 1.0, "w-2": 3.0}  # w-2 has rejoined
+    coordinator.publisher.update_cluster(
+        node_metadata={name: LabelsAndTaints({"rack": "1"}, removed=time) for name, time in removal_times.items()}
+    )
+    removal = await running.start("reset", ResetArguments("w-1", drain=REMOVE))
+    assert (await running.end(removal.id)).status == "succeeded"
+    assert coordinator.records.require_cluster().node_metadata.keys() == {"a-newer", "w-1"}
 
 
 async def test_replace_keeps_a_healthy_member_whose_agent_is_down(running: Running) -> None:

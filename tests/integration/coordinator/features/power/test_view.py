@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -163,7 +164,7 @@ async def test_doctor_reports_the_bmcs_that_it_had_no_time_for(
     coordinator = running.world.coordinator
     monkeypatch.setattr(power_view, "CHECK_S", 0.05)
     coordinator.publisher.update_host("w-1", bmc=NOWHERE)
-    async with coordinator.memory(PowerMemory).locks["127.0.0.1", 1]:
+    async with coordinator.memory(PowerMemory).locks.setdefault(("127.0.0.1", 1), asyncio.Lock()):
         _, problems = await shown(running, doctor=True)
     assert problems["BMCNotChecked"].hosts == ("w-1",)
     assert "CoordinatorCannotBePoweredOn" not in problems

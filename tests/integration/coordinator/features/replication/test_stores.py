@@ -13,16 +13,20 @@ from typing import Any
 import pytest
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.access import AuditEntry
+from kubefort.system import files
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.audit import AuditLog
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import Store, sqlite
 from kubefort_coordinator.core.state.store.migrations import VERSION_KEY
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.replication import election, keyspace
 from kubefort_coordinator.features.replication import etcd_store as etcd
 from kubefort_coordinator.features.replication.election import LEADER, campaign
 from kubefort_coordinator.features.replication.etcd_store import EtcdStore
 from kubefort_coordinator.features.replication.keyspace import EtcdAccess, Keyspace
+from kubefort_coordinator.features.replication.replica import Replica
 
 from tests.lab.shell import until
 from tests.support.servers.etcd import Members
@@ -144,6 +148,43 @@ async def test_oldest_events_are_dropped(opened: OpenStore, monkeypatch: pytest.
     numbers = [store.add_event(b"%d" % number) for number in range(6)]
     assert store.events(numbers[4]) == [(numbers[5], b"5")]
     assert [body for _, body in (await opened()).events()] == [b"3", b"4", b"5"]
+
+
+async def test_expired_events_are_dropped(opened: OpenStore) -> None:
+    store = await opened()
+    for number in range(4):
+        store.add_event(b"%d" % number, owner=str(number))
+    await store.durable()  # the first entry of a log is a full copy
+    store.keep_newest_events(2)
+    for reader in (store, await opened()):
+        assert [body for _, body in reader.events()] == [b"2", b"3"]
+
+
+async def test_a_former_leader_deletes_only_the_snapshots_that_it_sees_deleted(hosts: Hosts, tmp_path: Path) -> None:
+    def record(name: str) -> SnapshotRecord:
+        return SnapshotRecord(name, 0.0, 0.0, 1, 1, 1, "v1.36.2", sha256="", data_size=1, data_sha256="")
+
+    # The former leader's state is of an earlier epoch, and the new one began from a backup without this snapshot.
+    directory = tmp_path / "former-leader"
+    with contextlib.closing(SqliteStore(directory / "replica.db")) as old_state:
+        SNAPSHOT_TABLE.put(Records(old_state), record("newer-than-backup"))
+    for name in ("kept", "deleted", "newer-than-backup"):
+        files.write(directory / f"snapshots/{name}.tar", b"data")
+    hosts.stores.append(EtcdStore(directory / "replica.db", hosts.keys, b"k" * 32))
+    replica = Replica.__new__(Replica)  # without a configuration file
+    vars(replica).update(_directory=directory, store=hosts.stores[-1])
+
+    leader = await hosts.leader()
+    for name in ("kept", "deleted"):
+        SNAPSHOT_TABLE.put(Records(leader), record(name))
+    await leader.durable()
+    replica._catch_up()
+    assert files.visible(directory / "snapshots") == ["deleted.tar", "kept.tar", "newer-than-backup.tar"]
+
+    SNAPSHOT_TABLE.delete(Records(leader), "deleted")
+    await leader.durable()
+    replica._catch_up()
+    assert files.visible(directory / "snapshots") == ["kept.tar", "newer-than-backup.tar"]
 
 
 async def test_only_the_leader_can_write(hosts: Hosts) -> None:

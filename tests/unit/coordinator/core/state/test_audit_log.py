@@ -58,7 +58,7 @@ async def test_renewal_by_the_owner_does_not_hide_that_of_a_thief(store: SqliteS
 async def test_only_the_oldest_removed_hosts_are_forgotten(
     store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(audit, "REMOVED_HOSTS_KEPT", 3)
+    monkeypatch.setattr(audit, "REMOVED_KEPT", 3)
     log = AuditLog(store, tmp_path)
     store.put("host", "w0", b"{}")
     for number in range(11):
