@@ -63,7 +63,9 @@ def add(config: Path, *, directory: Path, dry_run: bool, output: Output) -> None
 @output_option
 @click.pass_obj
 def list_bundles(config: Path, output: Output) -> None:
-    """List the bundles on the coordinator.
+    """List the bundles on the coordinator, and why each is kept.
+
+    The coordinator deletes a bundle once nothing needs it.
 
     \b
     Examples:
@@ -82,14 +84,18 @@ def list_bundles(config: Path, output: Output) -> None:
                     "etcdVersion": bundle.etcd_version,
                     "artifacts": bundle.artifacts,
                     "size": bundle.size,
+                    "keptFor": list(bundle.kept_for),
                 }
                 for bundle in bundles
             ]
         )
         return
-    rows = [("KUBERNETES", "ETCD", "FILES", "SIZE")]
+    rows = [("KUBERNETES", "ETCD", "FILES", "SIZE", "KEPT FOR")]
     for bundle in bundles:
-        rows.append((bundle.kubernetes_version, bundle.etcd_version, str(bundle.artifacts), size(bundle.size)))
+        kept_for = ", ".join(bundle.kept_for) or "<none>"
+        rows.append(
+            (bundle.kubernetes_version, bundle.etcd_version, str(bundle.artifacts), size(bundle.size), kept_for)
+        )
     click.echo(columns(rows))
 
 

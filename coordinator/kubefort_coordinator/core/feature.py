@@ -73,6 +73,10 @@ class Feature:
         """Return host name → the feature's own fields of HostOverview, for the hosts that have any."""
         return {}
 
+    def describe_bundles(self, coordinator: Coordinator) -> Mapping[str, Sequence[str]]:
+        """Return a bundle's version → why the bundle is kept, for `kfctl bundle list`."""
+        return {}
+
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         """Return what only `kfctl doctor` checks, for these hosts."""
         return ()

@@ -9,6 +9,7 @@ from kubefort_coordinator.features.address_changes.feature import AddressChanges
 from kubefort_coordinator.features.adopt.feature import Adopt
 from kubefort_coordinator.features.apply.feature import Apply
 from kubefort_coordinator.features.backups.feature import Backups
+from kubefort_coordinator.features.bundle_retention.feature import BundleRetention
 from kubefort_coordinator.features.certificates.feature import Certificates
 from kubefort_coordinator.features.component_upgrade.feature import ComponentUpgrade
 from kubefort_coordinator.features.deleted_nodes.feature import DeletedNodes
@@ -47,6 +48,7 @@ FEATURES: tuple[Feature, ...] = (
     Adopt(),
     ComponentUpgrade(),
     SelfUpgrade(),
+    BundleRetention(),
     Shutdown(),
 )
 

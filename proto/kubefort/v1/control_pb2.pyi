@@ -1381,10 +1381,15 @@ class Bundle(_message.Message):
     ETCD_VERSION_FIELD_NUMBER: _builtins.int
     ARTIFACTS_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
+    KEPT_FOR_FIELD_NUMBER: _builtins.int
     kubernetes_version: _builtins.str
     etcd_version: _builtins.str
     artifacts: _builtins.int
     size: _builtins.int
+    @_builtins.property
+    def kept_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Why the coordinator keeps the bundle, such as "running" or "rollback". Empty if it is about to be deleted."""
+
     def __init__(
         self,
         *,
@@ -1392,10 +1397,11 @@ class Bundle(_message.Message):
         etcd_version: _builtins.str = ...,
         artifacts: _builtins.int = ...,
         size: _builtins.int = ...,
+        kept_for: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["artifacts", b"artifacts", "etcd_version", b"etcd_version", "kubernetes_version", b"kubernetes_version", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["artifacts", b"artifacts", "etcd_version", b"etcd_version", "kept_for", b"kept_for", "kubernetes_version", b"kubernetes_version", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

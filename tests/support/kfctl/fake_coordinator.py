@@ -244,6 +244,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
                 control_pb2.Bundle(
                     kubernetes_version=version,
                     etcd_version=self.etcd_versions.get(version, "3.6.13"),
+                    kept_for=["running"],
                     artifacts=12,
                     size=3 << 20,
                 )

@@ -22,6 +22,36 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Hos
 _MAY_BE_ADDED = {*components_of(CONTROL_PLANE), *BALANCERS, "crictl", "etcdctl", "etcdutl", "kubeadm", "kubectl"}
 """Binaries that a running version may gain. Any other could hide one of the host's own on the PATH."""
 
+RECENT_S = 86400.0
+
+
+class RecentBundles:
+    """The bundles that were added in the last RECENT_S, and since the cluster's version last changed.
+
+    Nothing else tells that an operator is about to use an old bundle, for example for a host that has diverged.
+    """
+
+    def __init__(self) -> None:
+        self._cluster_version: str | None = None
+        self._added_at: dict[str, float] = {}  # version → monotonic seconds
+
+    def note(self, coordinator: Coordinator, version: str) -> None:
+        self._forget_outdated(coordinator)
+        self._added_at[version] = coordinator.monotonic()
+
+    def versions(self, coordinator: Coordinator) -> set[str]:
+        self._forget_outdated(coordinator)
+        return set(self._added_at)
+
+    def _forget_outdated(self, coordinator: Coordinator) -> None:
+        record = coordinator.records.cluster()
+        cluster_version = record.cluster.kubernetes_version if record else None
+        if cluster_version != self._cluster_version:
+            self._cluster_version = cluster_version
+            self._added_at = {}
+        oldest = coordinator.monotonic() - RECENT_S
+        self._added_at = {version: time for version, time in self._added_at.items() if time > oldest}
+
 
 async def add(coordinator: Coordinator, directory: Path, initial_keys: Sequence[str] = ()) -> Manifest:
     """Store a bundle and publish the specs. `initial_keys` are the trusted keys of a cluster that is being created.
@@ -44,6 +74,7 @@ async def add(coordinator: Coordinator, directory: Path, initial_keys: Sequence[
         require_no_replacement(coordinator, bundle.manifest)
         if store is not None:
             store()
+            coordinator.memory(RecentBundles).note(coordinator, bundle.manifest.kubernetes_version)
             coordinator.publisher.publish()
 
     def gate(bundle: Bundle, store: Callable[[], None] | None) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any, cast, get_args
 
@@ -295,6 +295,9 @@ class Control(ControlServiceServicer):
         return wire.StoreFileResponse(source=self._coordinator.pki.store_file(request.content, dry_run=request.dry_run))
 
     async def ListBundles(self, request: wire.ListBundlesRequest, context: Any) -> wire.ListBundlesResponse:
+        reasons_by_version: dict[str, Sequence[str]] = {}
+        for installed_feature in installed_features(self._coordinator):
+            reasons_by_version.update(installed_feature.describe_bundles(self._coordinator))
         return wire.ListBundlesResponse(
             bundles=[
                 wire.Bundle(
@@ -302,6 +305,7 @@ class Control(ControlServiceServicer):
                     etcd_version=manifest.etcd_version,
                     artifacts=len(manifest.artifacts),
                     size=manifest.size,
+                    kept_for=reasons_by_version.get(manifest.kubernetes_version, ()),
                 )
                 for manifest in self._coordinator.bundles.all()
             ]

@@ -28,6 +28,7 @@ from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.util.disk_space import disk_full_error, require_disk_space
 
 CHUNK = untrusted_files.CHUNK
+_DISCARDED = ".discarded"
 
 Gate = Callable[[Bundle, Callable[[], None] | None], None]
 """Raises if a bundle may not be stored, and otherwise calls the function that stores it, if one is given."""
@@ -47,7 +48,7 @@ class Bundles:
         self._adding = threading.Lock()
 
     def recover(self) -> None:
-        """Clean up after an `add` that crashed. Call this before the first `add`.
+        """Clean up after an `add` or a deletion that crashed. Call this before the first `add`.
 
         `add` copies a bundle to .VERSION.new, and moves the one that it replaces to .VERSION.old.
         """
@@ -57,6 +58,33 @@ class Bundles:
                 os.replace(old, self._directory / version)
         for leftover in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
             shutil.rmtree(leftover, ignore_errors=True)
+        self.delete_discarded()
+
+    def directories(self) -> set[str]:
+        """Return the versions that have a directory here, including those whose bundle is incomplete."""
+        return {path.name for path in self._directory.glob("v*") if versions.is_version(path.name) and path.is_dir()}
+
+    def discard(self, unused: Iterable[str]) -> list[str]:
+        """Take bundles out of use, each with one rename, and return their versions. Then call `delete_discarded`.
+
+        Nothing is discarded during an `add`, which may have found that its bundle is stored already. A download
+        that has opened its file goes on.
+        """
+        if not self._adding.acquire(blocking=False):
+            return []
+        try:
+            discarded = sorted(unused)
+            for version in discarded:
+                files.set_aside(self._directory / version, f".{version}{_DISCARDED}")
+                self._manifests.pop(version, None)
+            return discarded
+        finally:
+            self._adding.release()
+
+    def delete_discarded(self) -> None:
+        """Delete the files of the discarded bundles. Blocks."""
+        for directory in self._directory.glob(f".v*{_DISCARDED}*"):
+            shutil.rmtree(directory, ignore_errors=True)
 
     def add(self, source: Path, keys: Sequence[str] = (), gate: Gate = _admit_any) -> Manifest:
         """Copy and verify a bundle, unless the same one is already stored and intact. Blocks.

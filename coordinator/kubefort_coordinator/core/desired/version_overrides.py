@@ -1,13 +1,13 @@
 """Component version overrides: a host can run a newer etcd, kubelet or containerd, from another version's bundle.
 
 `overrides` maps a component to that Kubernetes version. An override applies only while it is newer than the component
-in the host's own bundle, so a cluster upgrade never downgrades a component, and a stale override needs no cleanup.
+in the host's own bundle, so a cluster upgrade never downgrades a component. The next upgrade drops a stale override.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from kubefort.errors import Refused
 from kubefort.kubeadm.upgrades import sort_key
@@ -44,6 +44,19 @@ def source(bundles: Bundles, version: str, overrides: Mapping[str, str], compone
     if minor_of(override) != minor_of(version):  # a kubelet can only be a newer patch release
         return version
     return max(version, override, key=lambda bundle: sort_key(parse(bundle)))
+
+
+def without_stale(bundles: Bundles, versions: Collection[str], overrides: Mapping[str, str]) -> dict[str, str]:
+    """Return the overrides that apply to a host at any of `versions`. Each of the others only keeps a bundle in use."""
+    applying = {}
+    for component, override in overrides.items():
+        try:
+            applies = any(source(bundles, version, overrides, component) != version for version in versions)
+        except Refused:  # a bundle is missing, so there is nothing to compare
+            applies = True
+        if applies:
+            applying[component] = override
+    return applying
 
 
 def _runtime_sort_key(bundle_artifacts: tuple[Artifact, ...]) -> list[tuple[int, ...]]:

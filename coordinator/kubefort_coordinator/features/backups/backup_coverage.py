@@ -16,6 +16,7 @@ from kubefort.model.settings.cluster import HostKubelet
 from kubefort.system import files, paths
 from msgspec.structs import replace
 
+from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.state.records.access import Records
 
 RECEIPT = paths.BACKUP_RECEIPT.name
@@ -27,11 +28,15 @@ _REPLACEABLE = ("secrets/vip-key-", "secrets/service-key-", "secrets/store-key-"
 
 
 class Receipt(document.Document, frozen=True):
-    """A backup: `created` in seconds since 1970; `keys` (file name) and `state` (subject) map to SHA-256 digests."""
+    """A backup: `created` in seconds since 1970; `keys` (file name) and `state` (subject) map to SHA-256 digests.
+
+    `bundles` are the versions of the bundles that the hosts ran.
+    """
 
     created: float
     keys: dict[str, str]
     state: dict[str, str]
+    bundles: tuple[str, ...] = ()
 
 
 def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Receipt:
@@ -39,7 +44,27 @@ def receipt(contents: Mapping[str, bytes], records: Records, now: float) -> Rece
     state = _state_by_subject(records)
     key_digests = {name: _sha256(content) for name, content in contents.items() if _is_irreplaceable_key(name)}
     state_digests = {subject: _sha256(document.encode(value)) for subject, value in state.items()}
-    return Receipt(created=now, keys=key_digests, state=state_digests)
+    return Receipt(created=now, keys=key_digests, state=state_digests, bundles=_bundles_in_use(records))
+
+
+def _bundles_in_use(records: Records) -> tuple[str, ...]:
+    record = records.cluster()
+    if record is None:
+        return ()
+    bundles = {record.cluster.kubernetes_version, *record.overrides.values()}
+    for host in records.hosts():
+        bundles.add(running_version(record, host))
+        bundles.update(host.overrides.values())
+    return tuple(sorted(bundles))
+
+
+def bundles_of_last_backup(directory: Path) -> tuple[str, ...]:
+    """Return the bundles that a restore of the last backup needs; () without one. Raises InvalidInput and OSError."""
+    try:
+        content = (directory / RECEIPT).read_bytes()
+    except FileNotFoundError:
+        return ()
+    return document.decode(content, Receipt, RECEIPT).bundles
 
 
 def _state_by_subject(records: Records) -> dict[str, object]:

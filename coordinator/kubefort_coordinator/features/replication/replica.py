@@ -15,15 +15,16 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from kubefort.errors import KubefortError, Refused, Unavailable
+from kubefort.errors import KubefortError, Refused, Unavailable, describe
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.hosts import coordinators
 from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.model.settings import host_files
 from kubefort.pki import identity
-from kubefort.system import files, paths
+from kubefort.system import files, log, paths
 
 from kubefort_coordinator.core.artifacts.bundles import Bundles
+from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads
 from kubefort_coordinator.core.operations.stored_files import in_use
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY, Pki
 from kubefort_coordinator.core.state.records.access import Records
@@ -31,15 +32,19 @@ from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT
 from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE
+from kubefort_coordinator.features.bundle_retention.pruning import prune_follower
 from kubefort_coordinator.features.replication.election import LEADER, campaign
 from kubefort_coordinator.features.replication.etcd_store import PREFIX, EtcdStore, Head
 from kubefort_coordinator.features.replication.keyspace import ABSENT, EtcdAccess, KeyRange, Keyspace
+
+LOG = log.get("replica")
 
 REPLICATED_FILES = ("pki", "secrets", "s3-credentials", RECEIPT)
 NOTE = "no-space"
 """The key under which a coordinator that freed space in etcd leaves the event for the next leader."""
 CAMPAIGN_DELAY_S = 4.0
 """Seconds for which a coordinator that is less suited to lead lets the others campaign first."""
+CLEANUP_INTERVAL_S = 30.0
 _HOST_FILES = f"secrets/{host_files.SECRET_PREFIX}"
 _DELETABLE = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _HOST_FILES)
 """The prefixes of the files whose deletion is replicated. Any other key that one host loses stays on the others."""
@@ -71,6 +76,7 @@ class Replica:
         self._vacant_since: float | None = None
         # The versions of the key files when they last matched the store, or None if they must be compared again.
         self._replicated: dict[str, _FileVersion] | None = None
+        self._next_cleanup = 0.0  # in monotonic seconds
         self.sees_leader = False  # as of the last step
 
     @property
@@ -120,6 +126,8 @@ class Replica:
         if key_files_may_be_outdated:
             self._write_key_files()
             self._key_files_entry = head.last
+        if self.sees_leader and not self.is_leader:
+            self._delete_unused_files_if_due()
         return False
 
     def _catch_up(self) -> Head:
@@ -144,6 +152,21 @@ class Replica:
     def _is_recorded(self, snapshot_file: Path) -> bool:
         name = snapshot_file.name.removesuffix(SNAPSHOT_SUFFIX)
         return SNAPSHOT_TABLE.get(Records(self.store), name) is not None
+
+    def _delete_unused_files_if_due(self) -> None:
+        """Delete this follower's unused bundles, and the uploads that it received while it was the leader."""
+        if time.monotonic() < self._next_cleanup:
+            return
+        self._next_cleanup = time.monotonic() + CLEANUP_INTERVAL_S
+        try:
+            Uploads(self._directory / UPLOADS).expire()
+            records = Records(self.store)
+            address = self.config.address
+            for host in records.control_plane_hosts():
+                if host.address == address:
+                    prune_follower(self._directory, records, host.name)
+        except (KubefortError, OSError) as error:  # this must not keep the replica from following
+            LOG.warning("cannot delete unused files", error=describe(error))
 
     def _has_waited_for_others(self, vacant_since: float) -> bool:
         """Return whether coordinators that are better suited to lead have had their time to campaign."""

@@ -459,6 +459,7 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
     removed_gates = _probe_removed_gates(coordinator, arguments.version, record.cluster)
     coordinator.publisher.update_cluster(upgrade=plan, health_baseline=health_baseline, removed_gates=removed_gates)
     _keep_newer_etcd(coordinator, arguments.version)
+    _drop_stale_overrides(coordinator, plan)
 
     for host in coordinator.hosts.members():
         # Record each host's version, because the cluster's version changes before the workers are upgraded.
@@ -466,6 +467,21 @@ def begin(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
         if host.node_upgrade and host.node_upgrade.version != arguments.version:
             # This state was left by an earlier upgrade that skipped the host.
             coordinator.publisher.update_host(host.name, version=instructed_version(record, host), node_upgrade=None)
+
+
+def _drop_stale_overrides(coordinator: Coordinator, plan: UpgradeRecord) -> None:
+    """Drop the version overrides that apply neither before nor after an upgrade, so that their bundles can be deleted.
+
+    This changes no spec. It cannot happen earlier, because a rollback of the previous upgrade would need them.
+    """
+    record = coordinator.records.require_cluster()
+    bundles = coordinator.bundles
+    versions = {plan.old, plan.new, record.cluster.kubernetes_version}
+    coordinator.publisher.update_cluster(overrides=version_overrides.without_stale(bundles, versions, record.overrides))
+    for host in coordinator.records.hosts():
+        host_versions = versions | {version_of(record, host), instructed_version(record, host)}
+        overrides = version_overrides.without_stale(bundles, host_versions, host.overrides)
+        coordinator.publisher.update_host(host.name, overrides=overrides)
 
 
 def withdraw(coordinator: Coordinator) -> None:

@@ -192,3 +192,14 @@ def test_text_that_is_no_version_names_no_bundle(tmp_path: Path, text: str) -> N
     assert not bundles.has(text)
     with pytest.raises(Refused):
         bundles.get(text)
+
+
+def test_a_deletion_that_crashed_is_finished_and_spares_an_open_download(bundles: Bundles, tmp_path: Path) -> None:
+    manifest = bundles.add(bundle(tmp_path / "source"))
+    with bundles.find(manifest.artifacts[0].sha256).open("rb") as download:
+        assert bundles.discard(["v1.36.2"]) == ["v1.36.2"]
+        with pytest.raises(Refused):
+            bundles.get("v1.36.2")
+        Bundles(tmp_path / "kept").recover()
+        assert list((tmp_path / "kept").iterdir()) == []
+        assert download.read() == b"kubelet"

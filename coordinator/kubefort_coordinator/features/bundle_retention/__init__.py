@@ -1,0 +1,1 @@
+"""The deletion of bundles that nothing needs any more."""
