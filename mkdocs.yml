@@ -37,6 +37,7 @@ nav:
       - One host or etcd member lost: recovery/host-lost.md
       - etcd has unexpected data: recovery/unexpected-data.md
       - etcd is full: recovery/etcd-full.md
+      - A disk is full: recovery/disk-full.md
       - Expired certificates: recovery/expired-certificates.md
       - Wrong clock: recovery/wrong-clock.md
       - Power outage: recovery/power-outage.md

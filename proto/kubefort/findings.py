@@ -836,6 +836,9 @@ CONTAINERD_OUTDATED = declare(
 # The machine on which kfctl runs.
 UNIT_NOT_RUNNING = declare("UnitNotRunning", "error", "a Kubefort service is not running on this host")
 FILE_DAMAGED = declare("FileDamaged", "error", "files on this host are damaged")
+DISK_FULL = declare("DiskFull", "error", "a disk of this host is full")
+CERTIFICATE_EXPIRED = declare("CertificateExpired", "error", "certificates on this host have expired")
+OPERATOR_CERTIFICATE_EXPIRED = declare("OperatorCertificateExpired", "error", "the operator certificate has expired")
 OPERATOR_CERTIFICATE_EXPIRING = declare(
     "OperatorCertificateExpiring", "warning", "the operator certificate expires soon"
 )

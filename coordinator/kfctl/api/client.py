@@ -424,8 +424,8 @@ async def connect(config: Path, *, redact: bool = False, wait_s: float | None = 
         raise Refused(
             f"the operator certificate in {config} expired at {operator.identity.expires:%Y-%m-%d %H:%M} UTC",
             unless_clock_is_wrong(
-                "run `kfctl init` as root on the only coordinator's host, or remove the file on one of three "
-                "coordinators; on other machines, remove the file and run `kfctl operator request`"
+                "run `kfctl init` as root if this is the only coordinator's host; "
+                "on other machines, remove the file and run `kfctl operator request`"
             ),
         )
     async with Client(operator, config, redact=redact) as client:

@@ -6,6 +6,7 @@ import contextlib
 import errno
 import os
 import socket
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -44,7 +45,7 @@ def admitted(address: str, issued: Identity) -> Operator:
 def load(path: Path) -> Operator:
     """Read the configuration like `read`, with the current addresses of all coordinators if this host knows them.
 
-    On the host of one of several coordinators, root needs no kfctl.json.
+    On the host of one of several coordinators, root needs no kfctl.json, and an expired one is ignored.
     """
     if path != paths.OPERATOR_CONFIG:
         return read(path)
@@ -62,7 +63,19 @@ def load(path: Path) -> Operator:
             # The saved addresses are needed after a return to one coordinator, and in copies of the file.
             with contextlib.suppress(OSError):
                 save(path, current)
-    return _through_loopback(current)
+    return _through_loopback(_unless_expired(current, root_credentials))
+
+
+def _unless_expired(operator: Operator, root_credentials: Path) -> Operator:
+    """Return `operator` or, if its certificate has expired, root's credentials from that directory, if it exists.
+
+    The result is not for saving: the certificate may only seem to have expired, because the clock is wrong.
+    """
+    is_renewal_due = operator.renew_from <= time.time()  # this saves parsing the certificate
+    has_expired = is_renewal_due and operator.identity.lifetime_remaining <= 0
+    if has_expired and os.path.exists(root_credentials):
+        return admitted(operator.address, Identity.load(root_credentials))
+    return operator
 
 
 def with_coordinators(operator: Operator, addresses: Sequence[str], path: Path) -> Operator:

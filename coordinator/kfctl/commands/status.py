@@ -71,8 +71,11 @@ def _explain_unavailable(error: Unavailable) -> Unavailable:
     from kubefort.errors import Unavailable
 
     from kfctl.actions.recovery import cluster_view, leaderless
-    from kfctl.local import probes
+    from kfctl.local import full_disks, probes
 
+    if disks := full_disks.find():
+        details = "; ".join(disk.summary for disk in disks)
+        return Unavailable(f"{error.message}; on this host, {details}", "run `kfctl doctor`")
     local = run(probes.local_state())
     view = run(cluster_view.gather(local))
     causes = leaderless.diagnose(view, error)

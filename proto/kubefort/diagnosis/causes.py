@@ -44,6 +44,8 @@ def _broken_addon(name: str) -> tuple[FindingPattern, ...]:
 
 
 _HOST_AWAY = tuple(FindingPattern(reason) for reason in (*DOWN, findings.HOST_REBOOTING.id))
+_EXPIRED_AGENT = _with_subject(findings.IDENTITY_INVALID, "expired")
+"""Such an agent cannot renew the kubelet's certificates, which are as old as its own."""
 _BROKEN_KUBELET = _with_subject(findings.COMPONENT_UNHEALTHY, "kubelet")
 _BROKEN_RUNTIME = (_BROKEN_KUBELET, _with_subject(findings.COMPONENT_UNHEALTHY, "containerd"))
 _BROKEN_TUNNEL = (_any(findings.TUNNEL_BLOCKED), _any(findings.TUNNEL_MTU))
@@ -64,7 +66,7 @@ _BROKEN_API = (_any(findings.API_NOT_CHECKED), _BROKEN_WEBHOOK)
 _NO_QUORUM = (_any(findings.ETCD_QUORUM_LOST),)
 
 CAUSES: Mapping[FindingPattern, Sequence[FindingPattern]] = {
-    _any(findings.NODE_NOT_READY): (*_HOST_AWAY, *_BROKEN_RUNTIME),
+    _any(findings.NODE_NOT_READY): (*_HOST_AWAY, _EXPIRED_AGENT, *_BROKEN_RUNTIME),
     _any(findings.NODE_CONDITION): _HOST_AWAY,
     _any(findings.COMPONENT_UNHEALTHY): _HOST_AWAY,
     _any(findings.NOT_CONVERGED): _HOST_AWAY,

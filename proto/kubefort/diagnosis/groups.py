@@ -164,6 +164,8 @@ def _quote_variants(examples: Sequence[Finding]) -> str:
 
 def _fixes_of_group(group: Finding, examples: Sequence[Finding]) -> Fixes:
     """Merge the fixes of the examples with those for the group's other hosts; see _FIXED_BY_NAME."""
+    if group.reason == findings.IDENTITY_INVALID.id:  # each host needs a token of its own
+        return tuple(fixes.readmit(name) for name in group.hosts[: fixes.MAX_HOSTS])
     fixes_by_host = [example.fixes for example in examples]
     described_hosts = {example.host for example in examples}
     declared = findings.CATALOGUE[group.reason] if group.reason in _FIXED_BY_NAME else None

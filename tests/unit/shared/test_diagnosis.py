@@ -190,6 +190,13 @@ def test_expired_or_revoked_host_suggests_readmit(state: str) -> None:
     assert [(each.kind, each.arguments) for each in found.fixes] == [("by-hand", ("kfctl", "node", "readmit", "w1"))]
 
 
+def test_many_expired_hosts_get_a_command_each() -> None:
+    names = [f"w{number}" for number in range(1, 6)]
+    hosts = [msgspec.structs.replace(host(name, role="worker"), connected=False, identity="expired") for name in names]
+    (finding,) = findings(overview(*hosts, vip=False))
+    assert [fix.arguments for fix in finding.fixes] == [("kfctl", "node", "readmit", name) for name in names]
+
+
 def test_failure_superseded_by_later_success_is_not_reported() -> None:
     earlier, later = operation("failed", created=1.0), operation("succeeded", id="op-2", created=2.0)
     superseded = operation("failed", created=1.0, superseded_by=later.id)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import datetime
 import functools
 import ssl
 import time
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
-from kubefort.pki.identity import PENDING, Identity, new_csr, new_key
+from kubefort.pki.identity import AGENTS, PENDING, Identity, new_csr, new_key
 from kubefort.system import files, log, paths
 from kubefort.system.retry import backoff
 
@@ -32,6 +33,9 @@ DISCONNECTED_INTERVAL_S = 2.0
 """Seconds between checks while disconnected, so that a renewal follows soon after the next connection."""
 LIFETIME_S = 365 * 86400.0
 """The lifetime of a client certificate. Its validity period is longer, because it starts in 1970."""
+STOPGAP_LIFETIME = datetime.timedelta(days=1)
+"""The lifetime of a certificate that this host signs itself. It is so short that the agent renews it as soon as it has
+connected, which also tells the coordinator that the host's certificate is valid again."""
 
 _log = log.get("identity")
 
@@ -97,6 +101,42 @@ class IdentityWatcher(HostWatcher):
         self.interval_s = IdentityWatcher.interval_s if is_connected else DISCONNECTED_INTERVAL_S
         if is_connected and lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
             await client.on_stream_loop(renew(directory, client))
+        elif not is_connected and _has_expired(directory / "tls.crt"):
+            await client.on_stream_loop(_sign_locally(directory, self._host.path(paths.COORDINATOR)))
+
+
+def _has_expired(certificate: Path) -> bool:
+    """Return whether a certificate has expired. One that is missing or damaged has not."""
+    try:
+        return lifetime_remaining(certificate) <= 0
+    except InvalidInput:
+        return False
+
+
+async def _sign_locally(directory: Path, coordinator_directory: Path) -> None:
+    """Replace an expired certificate, if this host runs a coordinator and therefore has the key of its issuer.
+
+    That gives root here nothing new. The agent's key stays the same, so a revoked or removed host is still refused.
+    """
+    ca_files = sorted(coordinator_directory.glob(f"{paths.FLEET_CA}*.crt"))
+    if not ca_files:
+        return
+    from kubefort.pki.ca import CertificateAuthority, issued_names
+
+    identity = Identity.load(directory)
+    name = common_name(directory / "tls.crt")
+    for ca_file in ca_files:
+        is_issuer = issued_names(identity.certificate.encode(), ca_file.read_bytes()) is not None
+        if not is_issuer:
+            continue
+        # An expired CA means that the clock is years ahead, or that no certificate of this CA would be accepted.
+        if lifetime_remaining(ca_file) <= 0:
+            return
+        ca = CertificateAuthority(ca_file.read_text(), ca_file.with_suffix(".key").read_text(), from_epoch=True)
+        certificate = ca.sign(new_csr(identity.key, name), name, (AGENTS,), lifetime=STOPGAP_LIFETIME)
+        files.write(directory / "tls.crt", certificate, 0o600)
+        _log.warning("the client certificate had expired; signed a new one with this host's copy of the fleet CA")
+        return
 
 
 async def _finish_interrupted_change(directory: Path) -> None:

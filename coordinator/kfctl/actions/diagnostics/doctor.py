@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import datetime
-import shlex
 import time
 from pathlib import Path
 
@@ -11,7 +9,7 @@ import click
 from kubefort import findings
 from kubefort.diagnosis.cluster import diagnose
 from kubefort.diagnosis.hosts import MAX_CLOCK_SKEW_S, clock_ahead, unhealthy
-from kubefort.errors import KubefortError, Refused
+from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.hosts.spec import NodeSpec
@@ -21,24 +19,22 @@ from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
 from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.text import duration
-from kubefort.pki.identity import Identity
 from kubefort.system import paths
 from kubefort.system.process import CommandFailed, run
 
+from kfctl.actions.diagnostics import local_causes
 from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
 from kfctl.actions.recovery import cluster_view, leaderless
-from kfctl.api import credentials
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
-from kfctl.local import damaged_files, probes
-from kfctl.local.enrolment import check_valid, lost_address, stored_spec
+from kfctl.local import damaged_files, expired_certificates, full_disks, probes
+from kfctl.local.enrolment import lost_address, stored_spec
 from kfctl.output.status import coverage
 
 ELECTION_WAIT_S = 5.0
 """How long to wait for a leader before asking the hosts instead."""
 JUST_NOW_S = 25
 """A connectivity check of at most this age is described as "just now"."""
-_OPERATOR_CERTIFICATE_WARNING = datetime.timedelta(days=14)
 _COORDINATOR_UNIT = "kubefort-coordinator.service"
 _UNITS = (_COORDINATOR_UNIT, "kubefort-agent.service", "kubefort-vip.service")
 _UNIT_PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
@@ -63,11 +59,7 @@ async def examine(
         if not quiet:
             _print_coverage(overview)
 
-    about_host = await examine_host(config)
-    # A damaged file comes first, because it may be the cause of all other findings.
-    damaged = [finding for finding in about_host if finding.reason == findings.FILE_DAMAGED.id]
-    others = [finding for finding in about_host if finding.reason != findings.FILE_DAMAGED.id]
-    return (*damaged, *about_cluster, *others)
+    return local_causes.combine(about_cluster, about_host=await examine_host(config))
 
 
 async def _examine_without_coordinator(error: KubefortError) -> list[Finding]:
@@ -84,11 +76,11 @@ async def examine_host(config: Path, *, components: bool = False) -> tuple[Findi
     """Return the findings that need no coordinator. With `components`, also check this host's components."""
     unhealthy_components = await _check_disks_or_components() if components else []
     spec = stored_spec()
-    problems = list(damaged_files.problems(spec, spec.node.name if spec else "HOST"))
+    problems = await full_disks.problems(spec.node.name if spec else None)
+    problems += damaged_files.problems(spec, spec.node.name if spec else "HOST")
     problems += unhealthy_components
     problems += await _check_units()
-    problems += _check_host_certificate()
-    problems += _check_operator_certificate(config)
+    problems += expired_certificates.problems(spec, config)
     return tuple(problems)
 
 
@@ -204,29 +196,3 @@ async def _check_units() -> list[Finding]:
             todo = (fixes.journal(unit, host), fixes.run("systemctl", "start", unit, host=host))
             problems.append(findings.UNIT_NOT_RUNNING.report(message, f"the unit is {state}", fixes=todo, subject=unit))
     return problems
-
-
-def _check_host_certificate() -> list[Finding]:
-    """Report this host's client certificate if it has expired."""
-    try:
-        check_valid(Identity.load(paths.IDENTITY))
-    except Refused as error:
-        return [findings.IDENTITY_INVALID.report(error.message, fixes=(fixes.by_hand(error.hint),))]
-    except (KubefortError, OSError):
-        return []  # not a member, or not root
-    return []
-
-
-def _check_operator_certificate(config: Path) -> list[Finding]:
-    """Report the operator certificate if it is still valid, but expires soon."""
-    try:
-        expires = credentials.load(config).identity.expires
-    except KubefortError:
-        return []
-    now = datetime.datetime.now(datetime.timezone.utc)
-    if not now < expires <= now + _OPERATOR_CERTIFICATE_WARNING:
-        return []
-    detail = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
-    renew = fixes.script(f"rm {shlex.quote(str(config))} && kfctl init")
-    todo = (fixes.by_hand("as root on a host that runs a coordinator", *renew, destructive=True),)
-    return [findings.OPERATOR_CERTIFICATE_EXPIRING.report(detail=detail, fixes=todo)]

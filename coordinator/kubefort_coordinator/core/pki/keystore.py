@@ -24,7 +24,7 @@ from kubefort.model.settings.keys import SECRETS, SIGNING, Key
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.ca import CA_LIFETIME, CertificateAuthority
 from kubefort.system import files
-from kubefort.system.paths import LOCAL_OPERATOR
+from kubefort.system.paths import FLEET_CA, LOCAL_OPERATOR
 
 from kubefort_coordinator.core.state.records.documents import FleetCARecord
 from kubefort_coordinator.core.util import encryption, off_loop
@@ -35,7 +35,6 @@ SERVICE_KEY = "service-key-"
 _MAX_PREVIEWED_BYTES = 16 << 20
 _ENCRYPTION_KEY_NAME = re.compile(r"key(?P<version>[0-9]{1,6})(-[0-9a-f]+)?")
 _ENCRYPTION_SECRET = re.compile(r"[A-Za-z0-9+/]{43}=")
-_FLEET_CA_STEM = "pki/fleet-ca"
 _CA_STEMS: dict[CAName, str] = {"kubernetes": "ca", "etcd": "etcd/ca", "front-proxy": "front-proxy-ca"}
 _SECRETS_FOR_ALL_HOSTS = ("pki/ca.crt",)
 _SECRETS_FOR_CONTROL_PLANES = (
@@ -82,15 +81,13 @@ class Pki:
     def ensure_fleet_ca(self) -> CertificateAuthority:
         """Return `fleet_ca`. Create the first version if it is missing."""
         if self._fleet_record().version == 1:
-            self._make_ca(_FLEET_CA_STEM, fleet_ca.FIRST_NAME, from_epoch=True)
+            self._make_ca(FLEET_CA, fleet_ca.FIRST_NAME, from_epoch=True)
         return self.fleet_ca
 
     def ensure_next_fleet_ca(self) -> None:
         """Create the next version of the fleet CA if it is missing. Nothing uses it until a rotation is recorded."""
         version = self._fleet_record().version + 1
-        self._make_ca(
-            _versioned(_FLEET_CA_STEM, version), fleet_ca.common_name(version, self.fleet_id), from_epoch=True
-        )
+        self._make_ca(_versioned(FLEET_CA, version), fleet_ca.common_name(version, self.fleet_id), from_epoch=True)
 
     def ensure_cluster_keys(
         self, algorithm: KeyAlgorithm, given: Mapping[CAName, CertificateAuthority] | None = None
@@ -161,7 +158,7 @@ class Pki:
         versions = (record.version, record.version + 1) if record.step == "use" else (record.version,)
         for version in versions:
             if version not in self._fleet_cas:
-                ca = self._load_ca(_versioned(_FLEET_CA_STEM, version))
+                ca = self._load_ca(_versioned(FLEET_CA, version))
                 self._fleet_cas[version] = dataclasses.replace(ca, from_epoch=True)
         return [self._fleet_cas[version] for version in versions]
 
@@ -192,7 +189,7 @@ class Pki:
     def all_ca_cert_hashes(self) -> list[str]:
         """Return the `ca_cert_hash` of every version of the fleet CA on disk, oldest first. Needs no store."""
         # Shorter names come first, so that version 10 follows version 9.
-        paths = sorted(self._directory.glob(f"{_FLEET_CA_STEM}*.crt"), key=lambda path: (len(path.name), path.name))
+        paths = sorted(self._directory.glob(f"{FLEET_CA}*.crt"), key=lambda path: (len(path.name), path.name))
         return [identity.certificate_hash(path.read_text()) for path in paths]
 
     def cluster_ca(self, name: CAName, versions: Sequence[int] = (1,)) -> CertificateAuthority:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
 import stat
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -30,6 +31,7 @@ from kubefort_coordinator.core.pki.keystore import SERVICE_KEY, Pki
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.core.util.disk_space import RESERVE_BYTES
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT
 from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE
 from kubefort_coordinator.features.bundle_retention.pruning import prune_follower
@@ -196,7 +198,9 @@ class Replica:
         )
         bundles = Bundles(self._directory / "bundles")
         has_all_bundles = spec is None or all(bundles.has(version) for version in spec.bundles)
-        if is_being_removed or not has_all_bundles:
+        # A leader that cannot write its copy of the state resigns, and must not win the next election again.
+        is_disk_full = shutil.disk_usage(self._directory).free < RESERVE_BYTES
+        if is_being_removed or not has_all_bundles or is_disk_full:
             return CAMPAIGN_DELAY_S
         return 0.0
 

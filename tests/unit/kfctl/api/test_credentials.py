@@ -65,11 +65,12 @@ def test_expired_certificate_error_suggests_init(
 ) -> None:
     who = credentials.admitted(f"127.0.0.1:{coordinator.port}", fake.ca.expired("admin@test"))
     credentials.save(tmp_path / "kfctl.json", who)
-    for command in ("nodes", "doctor"):
-        result = kfctl(command)
-        assert result.exit_code == 1
-        assert "expired" in result.output
-        assert "`kfctl init`" in result.output
+    result = kfctl("nodes")
+    assert result.exit_code == 1
+    assert "expired" in result.output
+    assert "`kfctl init`" in result.output
+    doctor = kfctl("doctor", "-o", "json")
+    assert [finding["reason"] for finding in json.loads(doctor.stdout)] == ["OperatorCertificateExpired"]
     assert fake.asked == []
 
 

@@ -1,4 +1,4 @@
-"""Root on a coordinator's host keeps its access if kfctl.json missed a rotation of the fleet CA."""
+"""Root on a coordinator's host keeps its access if kfctl.json missed a rotation of the fleet CA, or has expired."""
 
 from __future__ import annotations
 
@@ -71,3 +71,22 @@ def test_the_only_remaining_coordinator_provides_them_too(install: Install) -> N
 def test_valid_credentials_are_kept(install: Install, in_file: Identity, local: Identity) -> None:
     install(in_file, local)
     assert loaded() == credentials.read(paths.OPERATOR_CONFIG).identity == in_file
+
+
+def test_root_replaces_an_expired_certificate_but_the_file_stays(install: Install) -> None:
+    signer = ca.CertificateAuthority.from_key(identity.new_key(), "fleet", from_epoch=True)
+
+    def valid_for(days: int) -> Identity:
+        key = identity.new_key()
+        certificate = signer.sign(identity.new_csr(key, "root"), "root", lifetime=datetime.timedelta(days=days))
+        return Identity(key, certificate, signer.certificate)
+
+    root = valid_for(3000)
+    expired = valid_for(-35)
+    install(expired, root)
+    assert loaded() == root
+    assert credentials.read(paths.OPERATOR_CONFIG).identity == expired  # the clock may be wrong
+
+    due_for_renewal = valid_for(1)
+    install(due_for_renewal, root)
+    assert loaded() == due_for_renewal

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime
+import shutil
 from pathlib import Path
 
 from kubefort.model import document
@@ -105,3 +106,35 @@ async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(world: 
     await asyncio.wait_for(running, LONG)
     assert (tmp_path / "var/lib/kubefort/identity/tls.crt").exists()
     assert (tmp_path / "var/lib/kubefort/spec.json").exists()
+
+
+async def expired_on_coordinator_host(world: World, root: Path) -> Agent:
+    """Return an agent whose certificate has expired, on a host that has a coordinator's keys."""
+    await joined(world, root)
+    replace_certificate(world, root / "var/lib/kubefort/identity/tls.crt", datetime.timedelta(days=-35))
+    world.coordinator.publisher.update_host("w-1", certificate_not_after=world.coordinator.clock() - 35 * 86400)
+    shutil.copytree(world.coordinator.directory / "pki", root / "var/lib/kubefort/coordinator/pki")
+    return Agent(NOTHING, no_checks, root)
+
+
+async def test_agent_on_a_coordinator_host_replaces_its_expired_certificate(world: World, tmp_path: Path) -> None:
+    agent = await expired_on_coordinator_host(world, tmp_path / "root")
+    coordinator = world.coordinator
+    running = asyncio.create_task(agent.run())
+    await world.until(lambda: coordinator.records.require_host("w-1").identity(coordinator.clock()) == "valid")
+    await world.until(lambda: lifetime_remaining(tmp_path / "root/var/lib/kubefort/identity/tls.crt") > 0.99)
+    agent._stop.set()
+    await asyncio.wait_for(running, LONG)
+
+
+async def test_revoked_agent_stays_out_with_a_certificate_that_it_signed(world: World, tmp_path: Path) -> None:
+    agent = await expired_on_coordinator_host(world, tmp_path / "root")
+    world.coordinator.publisher.update_host("w-1", key_hashes=())
+    refused = asyncio.Event()
+    agent._link._refused = refused.set  # an expired certificate fails the handshake, so it is not even refused
+    running = asyncio.create_task(agent.run())
+    await asyncio.wait_for(refused.wait(), LONG)
+    assert lifetime_remaining(tmp_path / "root/var/lib/kubefort/identity/tls.crt") > 0
+    assert world.coordinator.sessions.connected_count == 0
+    agent._stop.set()
+    await asyncio.wait_for(running, LONG)

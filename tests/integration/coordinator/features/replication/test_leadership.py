@@ -41,6 +41,7 @@ from kubefort.model.reports.health import HostHealth
 from kubefort.model.settings.power import Bmc
 from kubefort.system import files, paths, shutdown
 from kubefort.system.retry import within
+from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records.access import Records
@@ -61,7 +62,7 @@ from kubefort_coordinator.features.replication import (
 from kubefort_coordinator.features.replication.etcd_store import PREFIX
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.replication.memory import ReplicationMemory
-from kubefort_coordinator.features.replication.replica import Replica
+from kubefort_coordinator.features.replication.replica import CAMPAIGN_DELAY_S, Replica
 from kubefort_coordinator.features.restore import etcd as restore
 from kubefort_coordinator.main import list_snapshots
 
@@ -456,6 +457,21 @@ async def test_removals_leave_etcd_before_the_last_control_plane_host(cluster: R
         assert (await cluster.perform("reset", ResetArguments(name, force=True))).error == ""
         assert cluster.world.coordinator.store_kind == store
     assert cluster.world.coordinator.records.require_cluster().store_epoch == 0
+
+
+async def test_a_coordinator_with_a_full_disk_lets_the_others_campaign_first(
+    cluster: Replicated, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    coordinator = cluster.world.coordinator
+    coordinator.publisher.update_host("cp-1", address=ADDRESS)
+    await coordinator.records.store.durable()
+    monkeypatch.setattr(Bundles, "has", lambda *_: True)
+    usage = shutil.disk_usage(cluster.state)
+    with contextlib.closing(cluster.follower()) as follower:
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=10 << 30))
+        assert follower._campaign_delay_s() == 0
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=0))
+        assert follower._campaign_delay_s() == CAMPAIGN_DELAY_S
 
 
 @pytest.mark.slow
