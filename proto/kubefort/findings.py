@@ -183,6 +183,15 @@ ETCD_OLD_DATA_LIMIT = declare(
 )
 ETCD_DATA_WATCHER = "etcd-data"
 """While this watcher fails, the limit may have been reached."""
+LARGE_BYTES = 1 << 30
+"""Data that only the operator deletes is reported from this size."""
+KEPT_DATA_LARGE = declare(
+    "KeptDataLarge",
+    "warning",
+    "old keys, snapshots or files take much space",
+    _on_host("once you no longer need a path, or have copied it elsewhere", "rm", "-r", "PATH", destructive=True),
+    from_agent=True,
+)
 
 # Reported by agents: damage that the agent must leave alone.
 _EMPTY_CONTAINERD = fixes.script(
@@ -784,6 +793,12 @@ SNAPSHOT_MISSING = declare("SnapshotMissing", "warning", "no verified etcd snaps
 SNAPSHOT_TOO_OLD = declare("SnapshotTooOld", "warning", "the newest verified etcd snapshot is overdue", _SAVE_SNAPSHOT)
 SNAPSHOT_NOT_UPLOADED = declare(
     "SnapshotNotUploaded", "warning", "the newest etcd snapshot has not been uploaded to S3", _SAVE_SNAPSHOT
+)
+SNAPSHOTS_LARGE = declare(
+    "SnapshotsLarge",
+    "warning",
+    "etcd snapshots that never expire take much space",
+    by_hand("for each that you no longer need", "kfctl", "etcd", "snapshot", "delete", "NAME", destructive=True),
 )
 BACKUP_MISSING = declare("BackupMissing", "warning", "no backup is recorded")
 BACKUP_OUTDATED = declare("BackupOutdated", "warning", "the backup is out of date")

@@ -14,6 +14,7 @@ from kubefort_agent.features.health.certificates import CertificateWatcher
 from kubefort_agent.features.health.disks import DiskWatcher, EtcdDataWatcher
 from kubefort_agent.features.health.etcd_metrics import EtcdMetricsWatcher
 from kubefort_agent.features.health.host_health import HealthWatcher
+from kubefort_agent.features.health.kept_data import KeptDataWatcher
 from kubefort_agent.features.health.owner_settings import SettingsWatcher
 from kubefort_agent.features.health.runtime_versions import RuntimeWatcher
 from kubefort_agent.features.reboot.required import RebootWatcher
@@ -33,6 +34,7 @@ WATCHERS: tuple[type[HostWatcher], ...] = (
     CertificateWatcher,
     DiskWatcher,
     EtcdDataWatcher,
+    KeptDataWatcher,
     EtcdMetricsWatcher,
     SettingsWatcher,
     RuntimeWatcher,

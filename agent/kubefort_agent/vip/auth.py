@@ -91,6 +91,13 @@ class Verifier(msgspec.Struct):
     keys: Mapping[int, bytes]
     seen: dict[tuple[bytes, int], int] = msgspec.field(default_factory=dict)
 
+    def forget_removed_keys(self) -> None:
+        """Drop the sequence numbers of the keys that a rotation has removed. A reused key ID gets a new secret."""
+        if self.keys:  # otherwise authentication is off, and may return with the same key
+            self.seen = {
+                (source, key_id): number for (source, key_id), number in self.seen.items() if key_id in self.keys
+            }
+
     def check(self, decoded: Decoded, source: bytes, unix_time: float) -> float | None:
         """Verify the trailer and record its sequence number. Raises AuthError if the advertisement must be rejected.
 

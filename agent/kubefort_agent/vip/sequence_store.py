@@ -75,6 +75,7 @@ class SequenceStore:
     def save(self, now: float, sequence: auth.Sequence, verifier: auth.Verifier) -> None:
         """Write the file on disk in a child process. An fsync can take seconds, and advertisements cannot wait."""
         self.deadline = now + _SAVE_INTERVAL_S
+        verifier.forget_removed_keys()
         content = self.content(sequence, verifier)
         self.reap()
         if self._writer_pid is not None:

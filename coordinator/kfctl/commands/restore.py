@@ -65,6 +65,12 @@ from kfctl.cli.source_options import Sources, source_options
     help="Accept only a backup of the cluster with this hash, from `kfctl backup` or a join command.",
 )
 @click.option(
+    "--allow-unverified-backup",
+    "allow_unverified",
+    is_flag=True,
+    help="With --yes, restore a backup that cannot be verified. Whoever wrote it controls the cluster.",
+)
+@click.option(
     "--advertise-address",
     "address",
     default="",
@@ -109,6 +115,7 @@ def command(
     bundle: tuple[Path, ...],
     identity: Path | None,
     ca_cert_hash: str,
+    allow_unverified: bool,
     address: str,
     vip: str,
     endpoint: str,
@@ -143,7 +150,8 @@ def command(
     --identity. The keys for S3 come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from ~/.aws/credentials.
 
     Anyone can encrypt a file to a public key. kfctl therefore verifies such a backup with --ca-cert-hash, or with the
-    CA that this host trusts. If it has neither, it warns and asks.
+    CA that this host trusts. If it has neither, it warns and asks. With --yes, it refuses the backup unless you also
+    pass --allow-unverified-backup.
 
     A backup brings back the operators and hosts that you revoked later. If a prompt lists one, answer no, revoke it,
     and run the command again. Pods keep running during a restore, but the Kubernetes API stops while etcd is restored.
@@ -185,6 +193,7 @@ def command(
         s3_endpoint=s3_endpoint,
         ignored=ignored,
         ca_cert_hashes=trusted_hashes,
+        allow_unverified=allow_unverified,
     )
     # --lost can be repeated, and each value is a list of names.
     lost_hosts = tuple(name for names in lost for name in names)

@@ -261,6 +261,7 @@ async def test_one_command_restores_the_coordinator_and_then_etcd(
     shutil.rmtree(paths.COORDINATOR)
     files.write(directory / "key", KEY)
     words = [str(directory / "file"), f"--identity={directory / 'key'}", f"--bundle={directory / 'bundle'}", "--yes"]
+    words.append("--allow-unverified-backup")
 
     code, _, errors = await shell.restore(*words)
     assert (code, "--lost cp-1,cp-3,127.0.0.1" in errors, paths.COORDINATOR.exists()) == (1, True, False), errors
@@ -290,7 +291,8 @@ async def test_a_surviving_host_verifies_the_backup_with_its_own_ca(
     files.write(directory / "key", KEY)
     _, actions, errors = await attempt("file")
     assert (actions, own in errors) == (["coordinator"], True), "with nothing to check against, it says so and asks"
-    assert (await attempt("forged", "--yes", f"--ca-cert-hash={own}"))[:2] == (1, [])
+    assert (await attempt("forged", "--yes"))[:2] == (1, [])
+    assert (await attempt("forged", "--yes", f"--ca-cert-hash={own}", "--allow-unverified-backup"))[:2] == (1, [])
     monkeypatch.setattr(
         "kfctl.actions.recovery.backup.enrolled", lambda: enrolment.EnrolledHost(world.operator, "", True)
     )

@@ -124,3 +124,14 @@ def test_trailer_verifies_after_encoding_and_decoding() -> None:
 
 def test_first_sequence_number_comes_from_the_clock_after_2038() -> None:
     assert Sequence().next(3e9) == auth.clock_sequence(3e9)
+
+
+def test_only_the_sequences_of_removed_keys_are_forgotten() -> None:
+    seen = {(A, 6): 1, (A, 7): 2}
+    receiver = Verifier("enforce", {7: KEY}, dict(seen))
+    receiver.forget_removed_keys()
+    assert receiver.seen == {(A, 7): 2}
+
+    without_keys = Verifier("off", {}, dict(seen))
+    without_keys.forget_removed_keys()
+    assert without_keys.seen == seen

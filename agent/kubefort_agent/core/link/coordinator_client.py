@@ -8,6 +8,7 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from weakref import WeakValueDictionary
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.hosts.spec import Artifact
@@ -57,7 +58,8 @@ class CoordinatorClient(CoordinatorSource):
         self._loop = loop
         self._is_reconnecting = is_reconnecting
         self._on_progress = on_progress
-        self._download_locks: dict[str, asyncio.Lock] = {}
+        # By SHA-256. A lock exists only while it is in use, because each snapshot is another artifact.
+        self._download_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     @property
     def is_connected(self) -> bool:
@@ -141,7 +143,8 @@ class CoordinatorClient(CoordinatorSource):
 
     async def _cached_or_downloaded(self, artifact: Artifact) -> Path:
         target = self._directory / artifact.sha256
-        async with self._download_locks.setdefault(artifact.sha256, asyncio.Lock()):
+        lock = self._download_locks.setdefault(artifact.sha256, asyncio.Lock())
+        async with lock:
             if target.exists() and await asyncio.to_thread(sha256, target) != artifact.sha256:
                 _log.warning("stored artifact is corrupt, downloading it again", artifact=artifact.name)
                 files.remove(target)

@@ -8,7 +8,7 @@ import shutil
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, cast
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.hosts.spec import Artifact
@@ -52,14 +52,8 @@ class SnapshotCopy(Resource):
     def watched(self) -> tuple[Path, ...]:
         return (self.path,)
 
-    @property
-    def _retry_key(self) -> str:
-        """The key in `Host.check_cache` of the time at which to ask again for a snapshot that the coordinator lacks."""
-        return f"{self.key} is lost"
-
     async def diff(self, host: Host) -> tuple[str, ...]:
-        retry_at = host.check_cache.get(self._retry_key)
-        if isinstance(retry_at, float) and time.monotonic() < retry_at:
+        if self.artifact.name in _lost_snapshots(host):
             return ()
         token = (fingerprint(host.path(self.path)), self.artifact.sha256)
         return await host.cached_check(self.key, token, lambda: self._check(host.path(self.path)))
@@ -84,7 +78,7 @@ class SnapshotCopy(Resource):
         try:
             os.replace(await host.source.artifact(self.artifact), host.path(self.path))
         except Refused:  # the coordinator does not have this snapshot
-            host.check_cache[self._retry_key] = time.monotonic() + RETRY_INTERVAL_S
+            _lost_snapshots(host)[self.artifact.name] = time.monotonic() + RETRY_INTERVAL_S
             return
         host.path(self.path).chmod(0o600)
         files.sync_directory(directory)
@@ -92,3 +86,15 @@ class SnapshotCopy(Resource):
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         remove_snapshot = RestoreFile(str(self.path), created=(str(SNAPSHOTS),))
         return remove_snapshot, RestoreFile(str(ARTIFACTS / self.artifact.sha256))
+
+
+def _lost_snapshots(host: Host) -> dict[str, float]:
+    """Return the snapshots that the coordinator lacks, each with the monotonic time at which to ask for it again.
+
+    Entries are dropped at that time, so those of expired snapshots do not pile up.
+    """
+    retry_times = cast("dict[str, float]", host.check_cache.setdefault("lost snapshots", {}))
+    now = time.monotonic()
+    for name in [name for name, retry_at in retry_times.items() if retry_at <= now]:
+        del retry_times[name]
+    return retry_times

@@ -22,6 +22,8 @@ from kubefort.errors import TimedOut
 
 from kubefort_agent.system.child_process import Child, serve
 
+MAX_REMEMBERED = 10_000
+"""The number of layers whose comparison is remembered."""
 TIMEOUT_S = 300.0
 MAX_MEMORY_BYTES = 1 << 30
 _BLOCK = 1 << 20
@@ -70,6 +72,10 @@ class Comparer:
         key = (archive, member or diff_id)
         if key in self._unsupported:
             return LayerComparison(is_conclusive=False)
+        if len(self._intact_signatures) + len(self._unsupported) >= MAX_REMEMBERED:
+            # Most of these layers were deleted long ago. The others are compared once more.
+            self._intact_signatures.clear()
+            self._unsupported.clear()
         request = [self._nice, "compare", str(directory), str(archive), member or "", diff_id or ""]
         try:
             verdict, signature = await self._child.ask(request)

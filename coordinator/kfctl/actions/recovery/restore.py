@@ -79,6 +79,7 @@ class RestoreCommand:
                 if step is None:
                     self._print_result(facts)
                     return
+                self._require_consent_if_unverified(facts)
                 if step in self._done_steps:
                     raise KubefortError(f"this step had no effect: {step.title}", "run `kfctl doctor`")
                 if step.action == "cluster":
@@ -92,6 +93,17 @@ class RestoreCommand:
                     reporter(self.output).result(text, status="dry-run", actions=[step.action])
                     return
                 self._done_steps.append(step)
+
+    def _require_consent_if_unverified(self, facts: RestoreFacts) -> None:
+        """Raise Refused if --yes alone would accept a backup that may be forged, because nobody reads the warning."""
+        if not isinstance(facts, FactsFromHosts) or facts.unverified is None:
+            return
+        if self.yes and not self.options.allow_unverified:
+            raise Refused(
+                f"cannot restore with --yes: {facts.unverified}",
+                "if you have not kept the hash, and trust everyone who could have written or replaced the backup, "
+                "add --allow-unverified-backup",
+            )
 
     @functools.cached_property
     def _secret(self) -> str:

@@ -57,6 +57,7 @@ class RestoreOptions:
     ignored: tuple[str, ...] = ()
     downloads: str = ""
     ca_cert_hashes: tuple[str, ...] = ()
+    allow_unverified: bool = False
 
     @property
     def trust_flags(self) -> list[str]:

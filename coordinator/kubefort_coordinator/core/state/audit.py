@@ -215,12 +215,23 @@ def local_command(directory: Path, action: str, **details: str) -> Iterator[None
         syslog.syslog(syslog.LOG_AUTHPRIV | syslog.LOG_NOTICE, _as_json(entry))
 
     write(entry)
+    _trim_spool(directory / SPOOL)
     try:
         yield
     except Exception:
         write(replace(entry, outcome="failed"))
         raise
     write(replace(entry, outcome="succeeded"))
+
+
+def _trim_spool(spool: Path) -> None:
+    """Delete the oldest entries beyond the quota for changes. On a follower, nothing collects them for years."""
+    with contextlib.suppress(OSError):  # the coordinator is collecting them
+        starts = sorted(spool.glob("*-0.json"), key=lambda path: path.stat().st_mtime_ns)
+        for start in starts[: -KEPT["changes"]]:
+            entry_id = start.name.removesuffix("-0.json")
+            files.remove(spool / f"{entry_id}-1.json")
+            files.remove(start)
 
 
 def _local_account() -> str:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+from kubefort import findings
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.operations.operation import ResetArguments, UpgradeArguments
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview, SnapshotOverview
 from kubefort.model.text import format_names
 from kubefort.system.paths import SNAPSHOTS
@@ -88,6 +90,16 @@ class Backups(Feature):
             snapshots=tuple(_overview_of(record) for record in records),
             backup=backup_coverage.last_backup(coordinator.directory, coordinator.records),
         )
+
+    async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
+        sizes = snapshots.never_expiring(coordinator)
+        total_bytes = sum(sizes.values())
+        if total_bytes < findings.LARGE_BYTES:
+            return []
+        largest_first = sorted(sizes, key=lambda name: sizes[name], reverse=True)
+        listed = format_names([f"{name} ({sizes[name] >> 20} MiB)" for name in largest_first])
+        message = f"etcd snapshots that never expire take {total_bytes >> 20} MiB: {listed}"
+        return [findings.SNAPSHOTS_LARGE.report(message)]
 
     async def file(self, coordinator: Coordinator, host: str, sha256: str, cleanup: AsyncExitStack) -> Path | None:
         """Return the snapshot file with this checksum for `host` to download, or None if there is none.

@@ -89,6 +89,23 @@ class Bucket:
     async def remove(self, name: str) -> None:
         await self._call(lambda client: client.remove_object(self.settings.bucket, self._object_key(name)))
 
+    async def abort_uploads(self, begun_before: float) -> None:
+        """Abort the unfinished multipart uploads that began before this time, in seconds since 1970.
+
+        The store keeps their parts, and charges for them, although no listing of objects shows them.
+        """
+        bucket_name = self.settings.bucket
+        prefix = self._object_key("")
+
+        def abort(client: Minio) -> None:
+            # minio has no public methods for these requests.
+            for upload in client._list_multipart_uploads(bucket_name, prefix=prefix).uploads:
+                is_stale = upload.initiated_time is not None and upload.initiated_time.timestamp() < begun_before
+                if is_stale and upload.upload_id and upload.object_name.startswith(prefix):
+                    client._abort_multipart_upload(bucket_name, upload.object_name, upload.upload_id)
+
+        await self._call(abort)
+
     def _object_key(self, name: str) -> str:
         return f"{self.settings.prefix.strip('/')}/{self.directory}/{name}".lstrip("/")
 

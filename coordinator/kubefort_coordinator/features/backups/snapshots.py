@@ -95,6 +95,19 @@ def expired(coordinator: Coordinator, names: Iterable[str], verified: Iterable[S
     return retention.expired(names, counted_names, record.cluster.etcd_snapshots.retention)
 
 
+def never_expiring(coordinator: Coordinator) -> dict[str, int]:
+    """Return name → bytes for the snapshots that only an operator deletes, including those without a record."""
+    sizes: dict[str, int] = {}
+    for file in directory(coordinator).glob(f"*{SNAPSHOT_SUFFIX}"):
+        with contextlib.suppress(FileNotFoundError):
+            sizes[file.name.removesuffix(SNAPSHOT_SUFFIX)] = file.stat().st_size
+    for host in coordinator.records.control_plane_hosts():
+        for artifact in host.snapshots:
+            sizes[artifact.name.removesuffix(SNAPSHOT_SUFFIX)] = artifact.size
+    imported = {record.name for record in SNAPSHOT_TABLE.all(coordinator.records) if record.imported}
+    return {name: size for name, size in sizes.items() if name in imported or retention.series_of(name) is None}
+
+
 def check_syntax(name: str) -> None:
     """Raise InvalidInput if no snapshot can have this name."""
     if not _NAME.fullmatch(name):

@@ -23,7 +23,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.settings.cluster import S3
 from kubefort.model.text import format_names, one_line
-from kubefort.system import files
+from kubefort.system import files, log
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
@@ -34,12 +34,16 @@ from kubefort_coordinator.features.backups import backup_file, backup_origin, et
 from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.s3 import Bucket, S3Object
 
+LOG = log.get("snapshots")
+
 _RESTORED_SUFFIX = re.compile(r"-restored-[0-9]{8}T[0-9]{6}Z$")
 """Ends the directory name of a cluster that was restored on a new host; see `bucket`."""
 LAST_UPLOAD = "last-upload.age"
 MAX_LAST_UPLOAD_BYTES = 4096
 SKEW_S = 900.0
 """Seconds by which the clocks of a client and of S3 may differ before S3 refuses a request."""
+UNFINISHED_KEPT_S = 86400.0
+"""An upload that is unfinished after this many seconds is that of a coordinator that was killed or cut off."""
 
 
 class LastUpload(document.Document, frozen=True):
@@ -162,6 +166,10 @@ async def upload(coordinator: Coordinator) -> None:
     for name in sorted(snapshots.expired(coordinator, in_store, verified_in_store) - recorded_names):
         await coordinator.records.store.durable()
         await store.remove(in_store[name].name)
+    try:
+        await store.abort_uploads(begun_before=coordinator.clock() - UNFINISHED_KEPT_S)
+    except KubefortError as error:  # the credentials may lack the permission, and the snapshots are stored anyway
+        LOG.warning("cannot abort unfinished uploads", error=error.message)
     if conflicts:
         raise Refused(
             f"{store} already has a different snapshot named {', '.join(conflicts)}",

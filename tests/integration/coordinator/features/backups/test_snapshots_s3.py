@@ -7,11 +7,14 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from kubefort import findings
 from kubefort.model.operations.etcd_operation import FetchSnapshotArguments, SnapshotArguments
 from kubefort.model.operations.operation import ConfigureArguments, OperationState
 from kubefort.model.settings.cluster import S3, EtcdSnapshots, Proxy
 from kubefort_coordinator.features.backups import snapshots, snapshots_s3
+from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
+from minio import Minio
 
 from tests.support.coordinator.running import Running
 from tests.support.servers import s3
@@ -71,6 +74,47 @@ async def test_failed_upload_only_warns_and_is_retried(running: Running, store: 
     await use(running, store)
     assert await save(running, "d") == ""
     assert [*await snapshots_s3.stored(running.world.coordinator)] == ["a", "b", "c", "d"]
+
+
+async def test_only_the_clusters_old_unfinished_uploads_are_aborted(running: Running, store: S3) -> None:
+    def unfinished_keys() -> set[str]:
+        return {upload.object_name for upload in client._list_multipart_uploads(store.bucket).uploads}
+
+    await running.bootstrap()
+    await use(running, store)
+    bucket = snapshots_s3.bucket(running.world.coordinator)
+    client = Minio(store.endpoint.removeprefix("http://"), "kubefort", "very-secret", secure=False)
+    own_key = f"prod/{bucket.directory}/killed.tar"
+    foreign_key = f"prod/{bucket.directory}-restored-20270101T000000Z/killed.tar"
+    for key in (own_key, foreign_key):
+        client._create_multipart_upload(store.bucket, key, {})
+
+    await bucket.abort_uploads(begun_before=0.0)
+    assert unfinished_keys() == {own_key, foreign_key}
+    assert await save(running, "a") == ""  # moto dates every upload in 2010
+    assert unfinished_keys() == {foreign_key}
+
+
+async def test_doctor_reports_large_snapshots_that_never_expire(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    for name in ("", "named"):
+        await save(running, name)
+    assert not await Backups().findings(coordinator, ())
+    size = require_snapshot(coordinator.records, "named").size
+    monkeypatch.setattr(findings, "LARGE_BYTES", size + 1)
+    assert not await Backups().findings(coordinator, ()), "a snapshot that expires does not count"
+    monkeypatch.setattr(findings, "LARGE_BYTES", size)
+    (finding,) = await Backups().findings(coordinator, ())
+    assert finding.reason == "SnapshotsLarge"
+    assert "named" in finding.message
+
+    # A coordinator that was restored from an older backup has no record, but the hosts keep their copies.
+    snapshots.path(coordinator, require_snapshot(coordinator.records, "named")).unlink()
+    SNAPSHOT_TABLE.delete(coordinator.records, "named")
+    assert await Backups().findings(coordinator, ()) == [finding]
 
 
 async def test_named_snapshots_stay_in_the_store_even_without_a_record(running: Running, store: S3) -> None:

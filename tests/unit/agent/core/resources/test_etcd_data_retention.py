@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from kubefort import findings
 from kubefort.errors import KubefortError
+from kubefort.system import files
 from kubefort.system.paths import ETCD_DATA
 from kubefort_agent.core.reconcile.ledger import Ledger
 from kubefort_agent.core.reconcile.report import StatusReporter
@@ -16,6 +19,7 @@ from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.core.resources.undo import RemoveCoordinator
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health.disks import EtcdDataWatcher
+from kubefort_agent.features.health.kept_data import ABANDONED_AFTER_S, KeptDataWatcher
 from kubefort_agent.features.preflight import disks
 from kubefort_agent.system import Host
 from kubefort_agent.system.etcd_wal import FIRST
@@ -61,6 +65,38 @@ async def test_old_copies_are_all_kept_and_listed(host: Host, place: Place) -> N
     assert databases(host) == [*"01234"]
     assert [each.name for each in warnings] == ["EtcdOldData"] * 2 + ["EtcdOldDataLimit"] * 3
     assert all(f"member.before-token{number}" in warnings[-1].message for number in range(5))
+
+
+async def test_other_kept_data_is_reported_once_it_is_large(host: Host, place: Place) -> None:
+    watcher = KeptDataWatcher(Scope(host, StatusReporter("n1", host.root), lambda: None))
+    os.truncate(place("/var/lib/kubefort/coordinator/retired-1/snapshots/a.tar", ""), findings.LARGE_BYTES - 1)
+    os.truncate(place("/var/lib/kubefort/snapshots/current.tar", ""), findings.LARGE_BYTES)
+    assert not await watcher.check()
+    place("/etc/kubernetes.reset-1/admin.conf", "x")
+    (warning,) = await watcher.check() or ()
+    assert warning.name == "KeptDataLarge"
+    assert "/var/lib/kubefort/coordinator/retired-1 " in warning.message
+    assert "/etc/kubernetes.reset-1 " in warning.message
+
+
+async def test_only_abandoned_temporary_files_are_deleted(
+    host: Host, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = 0.0
+    watcher = KeptDataWatcher(Scope(host, StatusReporter("n1", host.root), lambda: None, clock=lambda: now))
+    with monkeypatch.context() as killed_before_rename:
+        killed_before_rename.setattr(os, "replace", lambda *_: None)
+        files.write(host.path("/var/lib/kubefort/secrets/pki/ca.key"), "key")
+    (abandoned_file,) = host.path("/var/lib/kubefort/secrets/pki").iterdir()
+    abandoned = [abandoned_file, place("/var/lib/kubefort/coordinator/.backup-1/kubefort.db", "")]
+    kept = [place("/var/lib/kubefort/secrets/.ca.key.sha256", ""), place("/etc/kubernetes/.a.12345678.tmp", "")]
+    await watcher.check()
+    assert all(path.exists() for path in abandoned)
+
+    now += ABANDONED_AFTER_S
+    kept.append(place("/var/lib/kubefort/.spec.json.12345678.tmp", "still being written"))
+    await watcher.check()
+    assert [path for path in abandoned + kept if path.exists()] == kept
 
 
 async def test_copies_with_a_torn_log_are_kept_up_to_the_limit(host: Host, place: Place) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -64,3 +65,17 @@ async def test_only_the_oldest_removed_hosts_are_forgotten(
     for number in range(11):
         log.record_credential(AuditEntry(number, f"host/w{number}", "Enrol", "succeeded"), "")
     assert [each.user for each in await read(log, "host")] == [f"host/w{number}" for number in (10, 9, 8, 7, 0)]
+
+
+async def test_a_spool_that_nothing_collects_keeps_the_newest_entries(
+    store: SqliteStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(audit.KEPT, "changes", 2)
+    for action in ("First", "Second", "Third"):
+        with audit.local_command(tmp_path, action):
+            pass
+        for file in (tmp_path / audit.SPOOL).iterdir():  # file times are too coarse to tell these calls apart
+            earlier = file.stat().st_mtime - 1
+            os.utime(file, (earlier, earlier))
+    assert len(list((tmp_path / audit.SPOOL).iterdir())) == 4
+    assert [entry.action for entry in await read(AuditLog(store, tmp_path), "local")] == ["Third", "Second"]

@@ -92,6 +92,22 @@ def test_an_unverified_backup_is_used_only_after_a_question(tmp_path: Path, star
     assert (run(input="y\ny\n").exit_code, len(started)) == (0, 1)
 
 
+def test_yes_accepts_an_unverified_backup_only_with_its_own_flag(tmp_path: Path, started: list[RestorePlan]) -> None:
+    stored = StoredState(
+        "127.0.0.1", ReplicaStatus({"cp1": "127.0.0.1"}), restores.CA.certificate, unverified="the doubt"
+    )
+    files.write(tmp_path / "state", document.encode(stored))
+    for flags in (["--yes"], ["--yes", "--dry-run"], ["--yes", "--output=json"]):
+        result = run(*flags)
+        assert result.exit_code == 1
+        assert "--allow-unverified-backup" in result.output
+    assert run("--allow-unverified-backup", input="n\n").exit_code == 1, "the flag answers no question"
+    assert "prepare-restore" not in (tmp_path / "calls").read_text()
+    assert is_untouched()
+    assert run("--yes", "--allow-unverified-backup").exit_code == 0
+    assert len(started) == 1
+
+
 def test_yes_does_not_take_a_silent_host_for_lost(started: list[RestorePlan]) -> None:
     result = run("--yes", lost="")
     assert (result.exit_code, "--lost cp1" in result.stderr, is_untouched(), started) == (1, True, True, [])
