@@ -80,7 +80,8 @@ elif words[:2] == ['images', 'ls']:
 elif words[:2] == ['images', 'import']:
     images[pathlib.Path(words[-1]).read_text()] = ['io.cri-containerd.image=managed']
 elif words[:2] == ['images', 'label']:
-    images[words[2]] += words[3:]
+    removed = tuple(label for label in words[3:] if label.endswith('='))
+    images[words[2]] = [label for label in images[words[2]] + words[3:] if not label.startswith(removed)]
 elif words[:2] == ['images', 'rm']:
     images.pop(words[-1])
 if words[1:2] != ['ls']:

@@ -98,7 +98,9 @@ class Binary(Resource):
             await asyncio.to_thread(install, cached_file, target)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return RestoreFile(str(self.path)), RestoreFile(str(ARTIFACTS / self.artifact.sha256))
+        # The directory of the version goes with its last binary.
+        remove_binary = RestoreFile(str(self.path), created=(str(self.path.parent),))
+        return remove_binary, RestoreFile(str(ARTIFACTS / self.artifact.sha256))
 
 
 def _install_by_hard_link(source: Path, target: Path) -> bool:

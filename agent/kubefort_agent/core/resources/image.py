@@ -13,7 +13,7 @@ from kubefort.system.process import CommandFailed
 
 from kubefort_agent.core.resources.base import Resource, ResourceError
 from kubefort_agent.core.resources.starts import RECORDS, read_record, write_record
-from kubefort_agent.core.resources.undo import RemoveImage, Undo
+from kubefort_agent.core.resources.undo import RemoveImage, Undo, UnpinImage
 from kubefort_agent.core.resources.undo_files import RestoreFile
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes.containerd import full_reference
@@ -96,6 +96,9 @@ class Image(Resource):
         steps: list[Undo] = []
         if not present:
             steps.append(RemoveImage(self.artifact.ref, archive=str(ARTIFACTS / self.artifact.sha256)))
+        elif not await host.containerd.is_pinned(self.artifact.ref):
+            # The image is not Kubefort's to remove, but with the pin nothing else could ever remove it.
+            steps.append(UnpinImage(self.artifact.ref))
         if self.staged:
             steps.append(RestoreFile(str(RECORDS / self._record)))
         return tuple(steps)

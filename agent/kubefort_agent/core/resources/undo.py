@@ -218,13 +218,30 @@ class RemoveImage(UndoStep, frozen=True):
         try:
             await host.containerd.remove_image(self.ref)
         except CommandFailed as error:
-            host_has_own_containerd = "containerd" in installations.installed(host.root).own
-            if error.code == _COMMAND_NOT_FOUND:  # containerd was uninstalled, along with its images
-                return
-            # The bundle's containerd may never have started.
-            if not host_has_own_containerd and (await host.systemd.show(UNIT)).active != "active":
-                return
-            raise
+            if not await _is_containerd_gone(host, error):
+                raise
+
+
+class UnpinImage(UndoStep, frozen=True):
+    """Leaves an image that the host had before the agent pinned it to the kubelet's garbage collection again."""
+
+    ref: str
+
+    async def run(self, host: Host) -> None:
+        try:
+            await host.containerd.unpin_image(self.ref)
+        except CommandFailed as error:
+            if not await _is_containerd_gone(host, error):
+                raise
+
+
+async def _is_containerd_gone(host: Host, error: CommandFailed) -> bool:
+    """Return whether ctr has failed because there is no containerd, and so no image to undo."""
+    if error.code == _COMMAND_NOT_FOUND:  # containerd was uninstalled, along with its images
+        return True
+    # The bundle's containerd may never have started.
+    host_has_own_containerd = "containerd" in installations.installed(host.root).own
+    return not host_has_own_containerd and (await host.systemd.show(UNIT)).active != "active"
 
 
 class RemoveRoute(UndoStep, frozen=True):
@@ -383,6 +400,7 @@ Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     ReloadLogind,
     UnmaskUnit,
     RemoveImage,
+    UnpinImage,
     RemoveContainerdContainer,
     RemoveRoute,
     RemoveMasquerade,

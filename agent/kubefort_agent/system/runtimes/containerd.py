@@ -282,6 +282,19 @@ class Containerd:
                 await self._ctr("images", "rm", "--sync", image_name, timeout=120)
         self.clear_cache()
 
+    async def is_pinned(self, ref: str) -> bool:
+        """Return whether an image exists, and anybody has pinned it against the kubelet's garbage collection."""
+        name = full_reference(ref)
+        return any(row.name == name and PINNED in row.labels for row in await self._rows(f'name=="{name}"'))
+
+    async def unpin_image(self, ref: str) -> None:
+        """Remove the labels that `load` sets, if the image exists. containerd removes a label that has no value."""
+        name = full_reference(ref)
+        if name in await self.images():
+            empty_labels = [f"{label.partition('=')[0]}=" for label in (PINNED, DURABLE)]
+            await self._ctr("images", "label", name, *empty_labels, timeout=60)
+        self.clear_cache()
+
     async def run_once(self, name: str, ref: str, command: tuple[str, ...], timeout: float) -> str:
         """Run a command in a temporary container without a network, and return its output. Raises CommandFailed.
 

@@ -93,10 +93,11 @@ class PackageStore:
         return next((file for file in self._directory.glob("*/*") if file.name == sha256), None)
 
     def prune(self, versions: Collection[str]) -> None:
-        """Delete all versions except these."""
-        for version in self.versions().difference(versions):
-            files.remove(self._directory / version / INDEX)
-            shutil.rmtree(self._directory / version)
+        """Delete all versions except these, including what a crash has left without an index."""
+        for directory in self._directory.glob("[0-9]*"):
+            if directory.name not in versions:
+                files.remove(directory / INDEX)
+                shutil.rmtree(directory)
 
 
 def stored_packages(coordinator: Coordinator) -> PackageStore:

@@ -154,6 +154,33 @@ async def test_undo_removes_imported_image(host: Host) -> None:
     assert await host.containerd.images() == {}
 
 
+async def test_undo_only_unpins_an_image_that_the_host_had_before(host: Host, binaries: FakeBinaries) -> None:
+    ref = "registry.k8s.io/kube-proxy:v1.36.2"
+    (binaries.state / "images.json").write_text(json.dumps({ref: []}))
+    image = Image(supply(host, "image", "kube-proxy", ref.encode(), ref))
+    undo = await image.undo(host)
+    await image.apply(host)
+    assert await host.containerd.is_pinned(ref)
+    for step in undo:
+        await step.run(host)
+    assert ref in await host.containerd.images()
+    assert not await host.containerd.is_pinned(ref)
+
+
+async def test_the_directory_of_a_version_goes_with_its_last_binary(host: Host) -> None:
+    undo_steps = []
+    for name in ("kubelet", "kube-proxy"):
+        binary = Binary(supply(host, "binary", name, name.encode()), "v1.36.2")
+        undo_steps.append(await binary.undo(host))
+        await binary.apply(host)
+    directory_exists = []
+    for steps in undo_steps:
+        for step in steps:
+            await step.run(host)
+        directory_exists.append(host.path("/opt/kubefort/bin/v1.36.2").exists())
+    assert directory_exists == [True, False]
+
+
 @pytest.mark.parametrize(
     ("short", "full"),
     [

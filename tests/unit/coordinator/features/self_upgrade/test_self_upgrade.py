@@ -59,6 +59,13 @@ def test_coordinator_is_always_upgraded_first(coordinator: Coordinator) -> None:
         self_upgrade.check(SelfUpgradeArguments("2.0", hosts=("w1",)), coordinator)
 
 
+def test_pruning_deletes_a_version_that_a_crash_left_without_its_index(coordinator: Coordinator) -> None:
+    directory = coordinator.directory / "packages"
+    (directory / "1.0/index.json").unlink()
+    stored_packages(coordinator).prune({"2.0"})
+    assert [path.name for path in directory.iterdir()] == ["2.0"]
+
+
 def test_upgrade_requires_rollback_packages(coordinator: Coordinator) -> None:
     stored_packages(coordinator).prune({"2.0"})
     with pytest.raises(Refused, match=r"no packages for Kubefort 1\.0"):
