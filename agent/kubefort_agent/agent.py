@@ -128,6 +128,7 @@ class Agent:
         return CoordinatorAddresses(
             configured=lambda: coordinator_address.configured(self._host, self._specs.spec),
             control_planes=lambda: control_planes(self._specs.spec),
+            former_own=lambda: coordinator_address.former_own(self._specs.spec),
             announced=lambda: coordinator_address.announced(self._host, self._specs.spec),
         )
 

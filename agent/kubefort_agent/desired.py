@@ -266,11 +266,16 @@ def _secret(spec: NodeSpec, name: str, path: Path, mode: int) -> Secret:
 
 
 def _peer_redirect(spec: NodeSpec) -> Iterator[Resource]:
-    """Let two members that both have a new address find each other. Otherwise one can connect, which is enough."""
+    """Let two members that both have a new address find each other. Otherwise one can connect, which is enough.
+
+    If a member has taken another one's address, every host needs the redirect: etcd exits if it reaches the wrong one.
+    """
     old_and_new_addresses: list[tuple[str, str]] = []
     for peer in spec.peers:
         old_and_new_addresses += [(old_address, peer.address) for old_address in peer.previous_addresses]
-    if old_and_new_addresses and spec.node.previous_addresses:
+    current_addresses = {node.address for node in spec.control_planes()}
+    is_one_taken = any(old_address in current_addresses for old_address, _ in old_and_new_addresses)
+    if old_and_new_addresses and (spec.node.previous_addresses or is_one_taken):
         yield PeerRedirect(spec.node.address, tuple(old_and_new_addresses))
 
 

@@ -141,7 +141,7 @@ def test_all_hosts_move_to_another_subnet_while_they_are_off(operator: Operator,
     flags = (f"--vip={operator.vip}", f"--service-addresses={operator.service_addresses}", "--yes")
     with (
         operator.steps.step("relocate"),
-        BackgroundCommand(operator.first, "kfctl", "address", "relocate", *flags) as relocate,
+        BackgroundCommand(operator.first, "kfctl", "address", "set", "--all", *flags) as relocate,
     ):
         for host in operator.hosts[1:]:
             host.run("kfctl", "address", "reconnect", operator.first.address, timeout=300)

@@ -29,51 +29,27 @@ def command() -> None:
     """
 
 
-@command.command("set")
-@click.argument("host")
-@click.argument("address")
-@rollout_options
-@operation_options("30m")
-@click.pass_obj
-def set_address(
-    config: Path,
-    *,
-    host: str,
-    address: str,
-    rollout: RolloutOptions,
-    timeout: float,
-    dry_run: bool,
-    output: Output,
-) -> None:
-    """Switch a node to another IP address.
-
-    First add ADDRESS to a network interface of HOST: Kubefort does not configure your network. Certificates, the etcd
-    membership, routes, load balancers and kubeconfigs then follow. Remove the old address afterwards.
-
-    In a dual-stack cluster, an address of the second IP family replaces the host's second address.
-
-    \b
-    Examples:
-      # Switch cp2 to 10.0.0.22
-      kfctl address set cp2 10.0.0.22
-    """
-    from kfctl.actions.operation import perform
-
-    arguments = rollout.applied_to(SetAddressArguments({host: address}))
-    run(perform(config, "set-address", arguments, timeout, output, dry_run=dry_run))
-
-
 def _parse_host_addresses(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
     addresses = {}
     for value in values:
         host, separator, address = value.partition("=")
-        if not separator:
+        if not (host and separator and address):
             raise click.BadParameter(f'"{value}" is not of the form HOST=ADDRESS')
+        if host in addresses:
+            raise click.BadParameter(f"{host} is listed twice")
         addresses[host] = address
     return addresses
 
 
-@command.command()
+@command.command("set")
+@click.argument("addresses", nargs=-1, callback=_parse_host_addresses, metavar="[HOST=ADDRESS]...")
+@click.option(
+    "--all",
+    "all_hosts",
+    is_flag=True,
+    help="Switch every host that has lost its address, at once. A host that is not named gets the address from which "
+    "it connects. The next five flags imply this one.",
+)
 @click.option(
     "--vip", default="", metavar="ADDRESS", help="New virtual IP. Required if a layer 2 one is on the old subnet."
 )
@@ -94,14 +70,7 @@ def _parse_host_addresses(_: click.Context, __: click.Parameter, values: tuple[s
     "--advertise-address",
     default="",
     metavar="ADDRESS",
-    help="New IP address of this host. Detected automatically by default.",
-)
-@click.option(
-    "--host-address",
-    multiple=True,
-    callback=_parse_host_addresses,
-    metavar="HOST=ADDRESS",
-    help="New IP address of another host. By default, the one from which the host connects. Can be repeated.",
+    help="New IP address of this host, if it runs the coordinator. Detected automatically by default.",
 )
 @click.option(
     "--skip",
@@ -110,48 +79,68 @@ def _parse_host_addresses(_: click.Context, __: click.Parameter, values: tuple[s
     metavar="HOST,...",
     help="Hosts that have not arrived. When one does, run `kfctl address reconnect` on it.",
 )
+@rollout_options
 @operation_options("1h", yes=SKIP_PROMPT)
 @click.pass_obj
-def relocate(
+def set_address(
     config: Path,
     *,
+    addresses: dict[str, str],
+    all_hosts: bool,
     vip: str,
     endpoint: str,
     service_addresses: tuple[str, ...],
     advertise_address: str,
-    host_address: dict[str, str],
     skip: tuple[str, ...],
+    rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
     yes: bool,
     output: Output,
 ) -> None:
-    """Bring back a cluster that was moved to another network.
+    """Switch hosts to other IP addresses.
 
-    Start the hosts with their new addresses. Run this command as root on the coordinator's host, and
-    `kfctl address reconnect` on each other host, in any order. The command waits for the hosts and names those that are
-    missing. With three coordinators, run it on any one control-plane host.
+    Each host must already have its new address: Kubefort does not configure your network. Certificates, the etcd
+    membership, routes, load balancers and kubeconfigs then follow. etcd keeps its members and all its data.
 
-    etcd keeps its members and all its data. The command is safe to run again.
+    Hosts that still have their old address switch in a rollout; remove it afterwards. Hosts that have lost it switch
+    together, so they may have each other's addresses. In a dual-stack cluster, an address of the second IP family
+    replaces the host's second address.
+
+    If no coordinator leads or the cluster is on another network, run the command with --all, as root on one host that
+    runs a coordinator. It waits for all hosts, and names those that need `kfctl address reconnect`. The command is
+    safe to run again.
 
     \b
     Examples:
-      # Bring back a cluster that has a virtual IP
-      kfctl address relocate --vip 10.1.0.100
-      # Also move the addresses of Services, and do not wait for w3
-      kfctl address relocate --vip 10.1.0.100 --service-addresses 10.1.0.200-10.1.0.220 --skip w3
+      # Switch cp2 to 10.0.0.22
+      kfctl address set cp2=10.0.0.22
+      # Follow two hosts that have exchanged their addresses
+      kfctl address set cp2=10.0.0.4 w1=10.0.0.2
+      # Bring back a cluster on another network, and do not wait for w3
+      kfctl address set --all --vip 10.1.0.100 --service-addresses 10.1.0.200-10.1.0.220 --skip w3
     """
-    from kfctl.actions.hosts.relocate import relocate
+    from kfctl.actions.hosts.set_address import set_all, set_named
 
-    arguments = RelocateArguments(
+    ask = None if yes else confirm
+    everything = RelocateArguments(
         address=advertise_address,
         vip=vip,
         endpoint=endpoint,
         service_addresses=service_addresses,
-        addresses=host_address,
+        addresses=addresses,
         skipped=skip,
     )
-    run(relocate(config, arguments, timeout, output, dry_run=dry_run, ask=None if yes else confirm))
+    implies_all = everything != RelocateArguments(addresses=addresses)
+    if all_hosts or implies_all:
+        if rollout != RolloutOptions():
+            raise click.UsageError("--all switches the hosts at once, so the flags of a rollout do not apply")
+        run(set_all(config, everything, timeout, output, dry_run=dry_run, ask=ask))
+    elif addresses:
+        named = rollout.applied_to(SetAddressArguments(addresses))
+        run(set_named(config, named, timeout, output, dry_run=dry_run, ask=ask))
+    else:
+        raise click.UsageError("pass HOST=ADDRESS for each host to switch, or --all")
 
 
 @command.command()

@@ -9,19 +9,17 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from kubefort import findings
-from kubefort.diagnosis import bgp, power
+from kubefort.diagnosis import addresses, bgp, power
 from kubefort.diagnosis.causes import DOWN
-from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.disks import MissingData
-from kubefort.model.hosts.status import Check, Condition, Facts, NodeStatus
+from kubefort.model.hosts.status import Check, Condition, NodeStatus
 from kubefort.model.reports import fixes
 from kubefort.model.reports.crash_signatures import explain
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
-from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import duration
 
 EXPIRES_SOON_S = 30 * 86400.0
@@ -59,7 +57,7 @@ def _check_status(host: HostOverview, status: NodeStatus, overview: Overview) ->
         return  # the components wait, and the fixes for their symptoms would mislead
     for check in status.preflight or ():
         yield _from_preflight(check, host.name)
-    yield from _check_address(host, status.facts, overview.cluster)
+    yield from addresses.examine(host, overview)
     for check in status.warnings:
         yield _from_warning(check, host.name)
     yield from _check_clock(host, status, overview)
@@ -183,33 +181,6 @@ def _from_check(shown_as: findings.FindingType, check: Check, host: str, message
     detail = f'the host suggests: "{check.hint}"' if check.hint else ""
     return shown_as.report(
         message, detail, fixes=todo, hosts=(host,), severity=check.severity, subject=check.name, variant=check.message
-    )
-
-
-def _check_address(host: HostOverview, facts: Facts, cluster: Cluster | None) -> Iterator[Finding]:
-    """Report that a host no longer has the address with which it has joined, and suggest the new one."""
-    if not host.connected or not facts.addresses or host.address in facts.addresses:
-        return
-    addresses = [address for address in facts.addresses if cluster is None or is_host_address(cluster, address)]
-    # There is no `old_subnet` if the host has left that network. Otherwise, suggest only an address within it.
-    old_subnet = network_of(host.address, facts.networks)
-    is_ipv6 = ":" in host.address
-    candidates = [address for address in addresses if (":" in address) == is_ipv6]
-    if old_subnet:
-        candidates = [address for address in candidates if network_of(address, [old_subnet])]
-
-    if len(candidates) == 1:
-        # This is safe in a command: the coordinator has checked that a host's addresses are IP addresses.
-        todo = [fixes.kfctl("address", "set", host.name, candidates[0])]
-    else:
-        todo = [fixes.by_hand("", "kfctl", "address", "set", host.name, "ADDRESS")]
-    if not old_subnet:
-        todo.append(fixes.by_hand("if all hosts were moved to another network", "kfctl", "address", "relocate"))
-    yield findings.ADDRESS_LOST.report(
-        f"the host no longer has its address {host.address}",
-        f"the host has {', '.join(addresses) or 'no other address'}; assign the old one again, or switch to a new one",
-        fixes=tuple(todo),
-        hosts=(host.name,),
     )
 
 

@@ -43,7 +43,7 @@ def test_the_host_moves_to_another_network(operator: Operator, lab: Lab) -> None
     lab.move()
     lab.restore_power(wait=True)
     services.configure(operator, 2)
-    operator.kfctl("address", "relocate", f"--service-addresses={operator.service_addresses}", "--yes")
+    operator.kfctl("address", "set", "--all", f"--service-addresses={operator.service_addresses}", "--yes")
     assert f" {operator.first.address} " in operator.first.run("kubectl", "get", "nodes", "-owide")
     check_site(operator)
     operator.retry("kfctl status is healthy", lambda: operator.first.run("kfctl", "status"), 90)

@@ -111,6 +111,7 @@ class FakeEtcd:
         self.members_[id] = EtcdClusterMember(id, member.name, member.peer_urls, member.client_urls, False)
 
     async def set_peer_url(self, id: int, url: str) -> None:
+        assert all(url not in member.peer_urls for member in self.members_.values()), "etcd refuses a duplicate URL"
         self.log.append(f"{self.members_[id].peer_urls[0]} becomes {url}")
         self.members_[id] = EtcdClusterMember(id, self.members_[id].name, (url,), (url.replace("2380", "2379"),), False)
 

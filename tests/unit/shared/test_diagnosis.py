@@ -351,9 +351,9 @@ def test_the_dashboard_marks_the_certificates_that_are_findings(days: int, warni
 @pytest.mark.parametrize(
     ("addresses", "network", "command"),
     [
-        (("10.0.0.7", "10.0.0.100", "172.17.0.1"), "10.0.0.0/24", "kfctl address set w1 10.0.0.7"),
-        (("10.0.0.7", "10.0.0.8"), "10.0.0.0/24", "kfctl address set w1 ADDRESS"),
-        (("10.1.0.7", "10.244.0.1"), "10.1.0.0/24", "kfctl address set w1 10.1.0.7"),
+        (("10.0.0.7", "10.0.0.100", "172.17.0.1"), "10.0.0.0/24", "kfctl address set w1=10.0.0.7"),
+        (("10.0.0.7", "10.0.0.8"), "10.0.0.0/24", "kfctl address set w1=ADDRESS"),
+        (("10.1.0.7", "10.244.0.1"), "10.1.0.0/24", "kfctl address set w1=10.1.0.7"),
     ],
 )
 def test_lost_address_names_the_command(addresses: tuple[str, ...], network: str, command: str) -> None:
@@ -363,7 +363,36 @@ def test_lost_address_names_the_command(addresses: tuple[str, ...], network: str
     lost = msgspec.structs.replace(lost, status=msgspec.structs.replace(lost.status, facts=facts))
     (found,) = (each for each in findings(overview(host("cp1", True), lost)) if each.reason == "AddressLost")
     assert (str(found.fixes[0]), found.fixes[0].kind) == (command, "by-hand" if "ADDRESS" in command else "run")
-    assert ("kfctl address relocate" in found.command) == (network == "10.1.0.0/24")
+    assert ("kfctl address set --all" in found.command) == (network == "10.1.0.0/24")
+
+
+@pytest.mark.parametrize(
+    ("now_has", "command"),
+    [
+        pytest.param({"w1": (2,), "w2": (1,)}, "kfctl address set w1=10.0.0.2 w2=10.0.0.1", id="exchange"),
+        pytest.param({"w1": (2,), "w2": (9,)}, "kfctl address set w1=10.0.0.2 w2=10.0.0.9", id="chain"),
+        pytest.param(
+            {"w1": (2,), "w2": (3,), "w3": (1,)}, "kfctl address set w1=10.0.0.2 w2=10.0.0.3 w3=10.0.0.1", id="ring"
+        ),
+        pytest.param({"w1": (2,), "w2": (2,)}, None, id="the owner still has it"),
+        pytest.param({"w1": (2,), "w2": (8, 9)}, None, id="the owner has two new addresses"),
+    ],
+)
+def test_hosts_with_each_others_addresses_get_one_command(
+    now_has: dict[str, tuple[int, ...]], command: str | None
+) -> None:
+    workers = []
+    for number, (name, last_bytes) in enumerate(now_has.items(), 1):
+        worker = host(name, role="worker")
+        assert worker.status is not None
+        addresses = tuple(f"10.0.0.{last}" for last in last_bytes)
+        facts = msgspec.structs.replace(worker.status.facts, addresses=addresses, networks=("10.0.0.0/24",))
+        status = msgspec.structs.replace(worker.status, facts=facts)
+        workers.append(msgspec.structs.replace(worker, address=f"10.0.0.{number}", status=status))
+    lost = [finding for finding in findings(overview(*workers)) if finding.reason == "AddressLost"]
+    runnable = {str(fix) for finding in lost for fix in finding.fixes if fix.kind == "run"}
+    assert lost
+    assert runnable == ({command} if command else set())
 
 
 @pytest.mark.parametrize("moved", [True, False])

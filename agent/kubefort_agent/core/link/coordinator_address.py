@@ -59,6 +59,13 @@ def configured(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     return addresses
 
 
+def former_own(spec: NodeSpec | None) -> tuple[str, ...]:
+    """Return the address (host:port) that this host has lost, or (). The coordinator's host may have it now."""
+    if spec is None or spec.node.address in facts.addresses():
+        return ()
+    return (host_port(spec.node.address, paths.FLEET_PORT),)
+
+
 async def announced(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     """Return the address (host:port) that a coordinator has left on this host's Node, or ().
 

@@ -72,12 +72,14 @@ class CoordinatorAddresses:
     Attributes:
         configured: The addresses to try first.
         control_planes: The fallback addresses, at which a replica or a coordinator restored from a backup may run.
+        former_own: The address that this host has lost, if any. It may have exchanged it with the coordinator's host.
         announced: Looks up further fallback addresses, which takes a request.
     """
 
     configured: Callable[[], tuple[str, ...]]
     control_planes: Callable[[], tuple[str, ...]] = tuple
     announced: Callable[[], Awaitable[tuple[str, ...]]] | None = None
+    former_own: Callable[[], tuple[str, ...]] = tuple
 
 
 @dataclass
@@ -230,6 +232,7 @@ class CoordinatorLink:
         may_have_moved = last_address is None or is_coordinator_lost
         if may_have_moved:
             candidates += self._coordinators.control_planes()
+            candidates += self._coordinators.former_own()
         elif self._replicas_target() is not None:
             candidates = []  # the target of the replicas, which is added below, is enough
         if is_coordinator_lost:

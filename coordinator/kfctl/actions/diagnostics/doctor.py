@@ -24,7 +24,7 @@ from kubefort.system.process import CommandFailed, run
 
 from kfctl.actions.diagnostics import local_causes
 from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
-from kfctl.actions.recovery import cluster_view, leaderless
+from kfctl.actions.recovery import cluster_view, leaderless, moved_hosts
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
 from kfctl.local import damaged_files, expired_certificates, full_disks, probes
@@ -65,6 +65,8 @@ async def examine(
 async def _examine_without_coordinator(error: KubefortError) -> list[Finding]:
     """Ask the control-plane hosts, and check this host, to explain why the coordinator has failed with `error`."""
     view = await cluster_view.gather(await probes.local_state())
+    if new_addresses := moved_hosts.diagnose(view, await lost_address()):
+        return [new_addresses]  # the fixes for its symptoms, such as a restore, would mislead
     problems = leaderless.diagnose(view, error, await _why_not_leading())
     has_quorum = not any(finding.reason == findings.ETCD_QUORUM_LOST.id for finding in problems)
     problems += await _check_disks_or_components(has_quorum=has_quorum)
@@ -171,7 +173,7 @@ async def _check_address() -> list[Finding]:
         return []
     todo = (
         fixes.by_hand(
-            "on the coordinator's host, if all hosts were moved to another network", "kfctl", "address", "relocate"
+            "on the coordinator's host, if several hosts have new addresses", "kfctl", "address", "set", "--all"
         ),
         fixes.by_hand("on each other host, with the coordinator's address", "kfctl", "address", "reconnect", "ADDRESS"),
     )

@@ -29,7 +29,7 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
     """Verify the coordinator at `address`, and point this host's agent and kfctl at it.
 
     A host that has lost its own address does not need an answer: after a move, the coordinator may not serve until
-    the cluster is relocated. The agent verifies the coordinator on every connection, and keeps the previous address.
+    its addresses are set. The agent verifies the coordinator on every connection, and keeps the previous address.
     """
     host, enrolment_port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
     is_operator_machine = os.path.exists(config) and not os.path.exists(paths.IDENTITY)
@@ -59,7 +59,7 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
         status = "waiting"
         text = (
             f"{name} will use the coordinator at {host}, which does not respond yet: {error.message}\n"
-            f"Run `kfctl address relocate` on that host. If {host} is not its address, run this command again."
+            f"Run `kfctl address set --all` on that host. If {host} is not its address, run this command again."
         )
     if dry_run:
         status = "dry-run"

@@ -26,6 +26,7 @@ class ClusterView:
         is_member: This host has joined the cluster, or has its etcd data.
         has_replica: This host runs one of several coordinators.
         etcd: The etcd members, or None if they could not be asked.
+        moved_to: Name → address, for the hosts that have answered at the address of another one.
     """
 
     host: str
@@ -33,6 +34,7 @@ class ClusterView:
     is_member: bool = True
     has_replica: bool = False
     etcd: tuple[EtcdMember, ...] | None = None
+    moved_to: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def up(self) -> list[str]:
@@ -107,6 +109,21 @@ class ClusterView:
         return [name for name in self.down if name in newest_copy.keep_off or name not in newest_copy.control_planes]
 
 
+def _by_answering_host(
+    addresses: Mapping[str, str], answers: Mapping[str, AddressResponse]
+) -> tuple[dict[str, AddressResponse], dict[str, str]]:
+    """Return the answers by the host that gave them, instead of the host that was asked, and ClusterView.moved_to."""
+    by_host = dict(answers)
+    answered_for: dict[str, str] = {}
+    for asked, answer in answers.items():
+        if answer.replica is not None and answer.replica.host in answers and answer.replica.host != asked:
+            answered_for[answer.replica.host] = asked
+            by_host[asked] = AddressResponse()
+    for name, asked in answered_for.items():
+        by_host[name] = answers[asked]
+    return by_host, {name: addresses[asked] for name, asked in answered_for.items()}
+
+
 async def gather(
     local: LocalState, extra_hosts: Mapping[str, str] | None = None, extra_cas: str = "", *, is_member: bool = True
 ) -> ClusterView:
@@ -118,16 +135,8 @@ async def gather(
     has_replica = local.state == "replica"
     cas = "\n".join((extra_cas, local.ca, stored.cas if stored else ""))
 
-    async def ask(name: str, address: str) -> AddressResponse:
-        answer = await probes.ask(address, cas)
-        if name == local.host and is_member:
-            # This host is up and knows its copy, even if it has lost its address or its coordinator has stopped.
-            stored_copy = stored.replica if stored else None
-            answer = replace(answer, reachable=True, replica=answer.replica or stored_copy)
-        return answer
-
     async def ask_all(hosts: Mapping[str, str]) -> dict[str, AddressResponse]:
-        answers = await asyncio.gather(*(ask(name, address) for name, address in hosts.items()))
+        answers = await asyncio.gather(*(probes.ask(address, cas) for address in hosts.values()))
         return dict(zip(hosts, answers, strict=True))
 
     async def ask_etcd() -> tuple[EtcdMember, ...] | None:
@@ -139,7 +148,15 @@ async def gather(
     if local.spec is not None:
         hosts.update({host.name: host.address for host in local.spec.control_planes()})
     etcd_members, answers = await asyncio.gather(ask_etcd(), ask_all(hosts))
-    view = ClusterView(local.host, answers, is_member=is_member, has_replica=has_replica, etcd=etcd_members)
+    answers, moved_to = _by_answering_host(hosts, answers)
+    if is_member and local.host in answers:
+        # This host is up and knows its copy, even if it has lost its address or its coordinator has stopped.
+        own_answer = answers[local.host]
+        stored_copy = stored.replica if stored else None
+        answers[local.host] = replace(own_answer, reachable=True, replica=own_answer.replica or stored_copy)
+    view = ClusterView(
+        local.host, answers, is_member=is_member, has_replica=has_replica, etcd=etcd_members, moved_to=moved_to
+    )
     if view.newest is None:
         return view
     # The newest copy of the coordinator state may list hosts that this host does not know. Ask them too.

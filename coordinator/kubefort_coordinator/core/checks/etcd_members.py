@@ -21,6 +21,8 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 
 _CLIENT_PORT = 2379
 _PEER_PORT = 2380
+_PARKED_PORT = 9
+"""The port of the discard service, on which no etcd listens."""
 _NO_LEADER = 0
 """The leader's ID in the status of a member that knows of none."""
 
@@ -34,10 +36,21 @@ def peer_url(host: HostRecord) -> str:
     return f"https://{host_port(host.address, _PEER_PORT)}"
 
 
+def parked_url(address: str) -> str:
+    """Return the peer URL of a member whose host has `address`, while that address still leads to another member."""
+    return f"https://{host_port(address, _PARKED_PORT)}"
+
+
 def member_of(members: Sequence[EtcdClusterMember], host: HostRecord) -> EtcdClusterMember | None:
-    """Return the etcd member on a host, or None. It may still be listed with a previous address of the host."""
-    urls = {f"https://{host_port(address, _PEER_PORT)}" for address in (host.address, *host.previous_addresses)}
-    return next((member for member in members if urls.intersection(member.peer_urls)), None)
+    """Return the etcd member on a host, or None. It may be parked, or still be listed with a previous address."""
+    # The current address comes last: after an exchange of addresses, another host's member may still be listed there.
+    urls = [parked_url(address) for address in (host.address, *host.previous_addresses)]
+    urls += [f"https://{host_port(address, _PEER_PORT)}" for address in (*host.previous_addresses, host.address)]
+    candidates = [member for url in urls for member in members if url in member.peer_urls]
+    for member in candidates:
+        if member.name == host.name:
+            return member
+    return candidates[0] if candidates else None
 
 
 async def list_members(etcd: EtcdClient, records: Records) -> tuple[EtcdClusterMember, ...]:

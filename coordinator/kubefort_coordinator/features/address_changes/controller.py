@@ -22,6 +22,7 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.features.address_changes import host_addresses
 from kubefort_coordinator.features.address_changes.phases import announce, has_dropped_previous_addresses
+from kubefort_coordinator.features.replication.memory import ReplicationMemory
 
 CONFIRM_S = 20.0
 """Seconds for which a new address must be seen, to rule out a network that is still being configured."""
@@ -81,7 +82,8 @@ async def step(coordinator: Coordinator) -> None:
     confirmed.sort(key=_priority)
     for change in confirmed[:FOLLOWED_PER_STEP]:
         _follow(coordinator, coordinator.records.require_host(change.host.name), change.address)
-    if any(has_dropped_previous_addresses(coordinator, host) for host in coordinator.records.hosts()):
+    hosts = coordinator.records.hosts()
+    if any(host.awaits_peer_url or has_dropped_previous_addresses(coordinator, host) for host in hosts):
         await announce(coordinator)
 
 
@@ -92,18 +94,30 @@ async def annotate_nodes(coordinator: Coordinator, address_on_node: dict[str, st
     `address_on_node` remembers, by host name, what earlier calls have written. Raises Unavailable.
     """
     settings = coordinator.records.settings()
+    address = _unrecorded_own_address(coordinator) or settings.address
     members = coordinator.hosts.members()
     mappings.keep_only({host.name for host in members}, address_on_node)
     for host in members:
         may_know_only_an_old_address = host.joined or settings.moved
         if not may_know_only_an_old_address:
             continue
-        is_annotated = address_on_node.get(host.name) == settings.address
+        is_annotated = address_on_node.get(host.name) == address
         if not is_annotated and coordinator.sessions.is_overdue(host.name):
-            patch = {"metadata": {"annotations": {COORDINATOR_ADDRESS: settings.address}}}
+            patch = {"metadata": {"annotations": {COORDINATOR_ADDRESS: address}}}
             with contextlib.suppress(ApiError):  # the Node was deleted
                 await coordinator.kubernetes().patch_node(host.name, patch)
-            address_on_node[host.name] = settings.address
+            address_on_node[host.name] = address
+
+
+def _unrecorded_own_address(coordinator: Coordinator) -> str | None:
+    """Return the new address of the coordinator's host while the records still have the old one, otherwise None.
+
+    If it was another host's address, it cannot be recorded until that host has connected and reported its own.
+    """
+    for host in coordinator.hosts.control_planes():
+        if host_addresses.connects_locally(coordinator, host.name):
+            return host_addresses.detect_new_address(coordinator, host)
+    return None
 
 
 def _follow(coordinator: Coordinator, host: HostRecord, address: str) -> None:
@@ -118,6 +132,9 @@ def _follow(coordinator: Coordinator, host: HostRecord, address: str) -> None:
         host_addresses.check(coordinator, moved, cluster)
     except Refused as error:
         coordinator.events.warn_rarely(host.name, "AddressRefused", error.message)
+        if coordinator.store_kind == "etcd" and host_addresses.connects_locally(coordinator, host.name):
+            # kfctl looks for the leader only at the recorded addresses, so another coordinator must lead.
+            coordinator.memory(ReplicationMemory).resign.set()
         return
     host_addresses.move(coordinator, moved, cluster)
     details = {"host": host.name, "old": host.address, "new": address}

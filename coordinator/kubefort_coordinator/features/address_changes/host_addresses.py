@@ -33,6 +33,7 @@ from kubefort_coordinator.core.checks.etcd_members import peer_url
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord
+from kubefort_coordinator.features.address_changes.peer_urls import has_taken_peer_address
 
 
 def has_lost_address(coordinator: Coordinator, host: HostRecord) -> bool:
@@ -223,7 +224,7 @@ def _address_conflicts(
             yield f"{host.name} has no address of the second IP family, which a dual-stack cluster requires"
         for address in _node_addresses(cluster, host):
             if other_owners := sorted(owners[canonical(address)] - {host.name}):
-                yield f"{address} of {host.name} is or was until just now the address of {other_owners[0]}"
+                yield f"{address} of {host.name} {_describe_owner(coordinator, other_owners[0], address)}"
         if host.address == old.address:
             continue
         if host.role != CONTROL_PLANE and host.address == endpoint_address:
@@ -233,18 +234,32 @@ def _address_conflicts(
             yield f"the kubelet flag node-ip of {host.name} is {old.address}; remove it with `kfctl apply` first"
 
 
+def _describe_owner(coordinator: Coordinator, owner: str, address: str) -> str:
+    """Complete a sentence about an address that belongs to `owner`."""
+    facts = coordinator.sessions.facts_of(owner)
+    if facts is not None and address not in facts.addresses:
+        return f"was the address of {owner}; move both hosts in one command, as `kfctl doctor` shows"
+    return f"is the address of {owner}"
+
+
 def _owners_by_address(coordinator: Coordinator, cluster: Cluster, hosts: dict[str, HostRecord]) -> dict[str, set[str]]:
     """Return who uses each address: hosts, including those that have yet to join, or "the virtual IP"."""
     record = coordinator.records.require_cluster()
     claims = [(entry.address, entry.name) for entry in record.awaited if entry.name not in hosts]
     claims += [(vip.address, "the virtual IP") for vip in record.other_vips]
     for host in hosts.values():
-        addresses = (*_node_addresses(cluster, host), *host.previous_addresses)
+        addresses = (*_node_addresses(cluster, host), *_previous_addresses_in_use(coordinator, host))
         claims += [(address, host.name) for address in addresses]
     owners: dict[str, set[str]] = {}
     for address, owner in claims:
         owners.setdefault(canonical(address), set()).add(owner)
     return owners
+
+
+def _previous_addresses_in_use(coordinator: Coordinator, host: HostRecord) -> list[str]:
+    """Return the previous addresses that a host still has. One that is not connected may have all of them."""
+    facts = coordinator.sessions.facts_of(host.name)
+    return [address for address in host.previous_addresses if facts is None or address in facts.addresses]
 
 
 def _node_addresses(cluster: Cluster, host: HostRecord) -> list[str]:
@@ -328,7 +343,7 @@ def require_vip_nearby(coordinator: Coordinator, host: HostRecord) -> None:
     if has_left_subnet and not network_of(vip.address, facts.networks):
         raise Refused(
             f"the virtual IP {vip.address} is on no subnet of {host.name} (it has {', '.join(facts.networks)})",
-            "run `kfctl address relocate --vip ADDRESS` with an unused address of the new network",
+            "run `kfctl address set --all --vip ADDRESS` with an unused address of the new network",
         )
 
 
@@ -359,6 +374,11 @@ def move(coordinator: Coordinator, moved: Sequence[HostRecord], cluster: Cluster
             if old.address == coordinator_address and _runs_coordinator(coordinator, old):
                 records.put_settings(CoordinatorSettings(host.address, moved=True))
             records.put_host(_with_peer_urls(host, old, new_peer_urls))
+
+        control_planes = records.control_plane_hosts()
+        for host in control_planes:
+            if has_taken_peer_address(host, control_planes):
+                records.put_host(replace(host, awaits_peer_url=True))
 
         # The cluster's list of expected hosts follows too, where an entry names an address.
         expected = []

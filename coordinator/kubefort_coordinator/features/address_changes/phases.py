@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass, field
 from typing import ClassVar
 
@@ -12,13 +13,13 @@ from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import host_health
-from kubefort_coordinator.core.checks.etcd_members import member_of, peer_url
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Phase, Wait, wait_concurrently
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.features.address_changes import peer_urls
 
 
 def has_dropped_previous_addresses(coordinator: Coordinator, host: HostRecord) -> bool:
@@ -29,50 +30,73 @@ def has_dropped_previous_addresses(coordinator: Coordinator, host: HostRecord) -
     return set(facts.addresses).isdisjoint(host.previous_addresses)
 
 
-async def announce(coordinator: Coordinator) -> None:
+@dataclass
+class _AnnounceMemory:
+    """The controller and an operation may both call `announce`. Its checks hold only if they take turns."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+async def announce(coordinator: Coordinator) -> str | None:
     """Update etcd's peer URLs and the endpoint in the API objects, then forget the addresses that hosts have dropped.
 
-    Raises Unavailable while etcd has no quorum.
+    Members that have taken each other's addresses need several calls. Until the last one, return text that completes
+    "waiting for ...". Raises Unavailable while etcd has no quorum.
     """
-    moved = [host for host in coordinator.records.hosts() if host.previous_addresses]
-    record = coordinator.records.require_cluster()
-    if any(host.etcd is not None for host in moved):
-        await _update_peer_urls(coordinator, moved)
+    async with coordinator.memory(_AnnounceMemory).lock:
+        moved = [host for host in coordinator.records.hosts() if host.previous_addresses or host.awaits_peer_url]
+        if any(host.awaits_peer_url for host in moved):
+            if blocker := await peer_urls.exchange_blocker(coordinator):
+                return blocker
+        step = peer_urls.PeerUrlStep()
+        if any(host.etcd is not None for host in moved):
+            step = await peer_urls.take_step(coordinator)
 
-    endpoint_address = canonical(split_endpoint(record.cluster.endpoint)[0])
-    if any(host.address == endpoint_address for host in moved):
-        if record.upgrade is not None and not record.upgrade.done:
-            return  # only the upgrade knows which version of the objects is due
-        await ApplyObjects(is_repair=True).run(coordinator)
-        await ApplyCoreComponents(is_repair=True).run(coordinator)
+        record = coordinator.records.require_cluster()
+        endpoint_address = canonical(split_endpoint(record.cluster.endpoint)[0])
+        if any(host.address == endpoint_address for host in moved):
+            if record.upgrade is not None and not record.upgrade.done:
+                return None  # only the upgrade knows which version of the objects is due
+            await ApplyObjects(is_repair=True).run(coordinator)
+            await ApplyCoreComponents(is_repair=True).run(coordinator)
+        _record_step(coordinator, moved, step)
+    return f"etcd to list {format_names(sorted(step.waiting))} at the new address" if step.waiting else None
 
+
+def _record_step(coordinator: Coordinator, moved: list[HostRecord], step: peer_urls.PeerUrlStep) -> None:
+    """Forget what etcd no longer needs. `moved` has the records from before the step."""
+    taken_addresses = {host.address for host in moved if host.awaits_peer_url}
+    has_restarted_a_member = False
     for host in moved:
-        # The host may have been removed, or have moved again, during the calls above.
+        # The host may have been removed, or have moved again, during the step.
         current = coordinator.records.host(host.name)
         if current is None or current.address != host.address:
             continue
-        if has_dropped_previous_addresses(coordinator, current):
-            _forget_previous_addresses(coordinator, current)
+        if current.awaits_peer_url and host.name not in step.waiting:
+            coordinator.publisher.update_host(host.name, awaits_peer_url=False)
+        if host.name in step.listed_at_previous or not has_dropped_previous_addresses(coordinator, current):
+            continue
+        hands_over_address = not taken_addresses.isdisjoint(current.previous_addresses)
+        if hands_over_address and has_restarted_a_member:
+            continue  # one member at a time
+        _forget_previous_addresses(coordinator, current, restart_etcd=hands_over_address)
+        has_restarted_a_member = has_restarted_a_member or hands_over_address
 
 
-async def _update_peer_urls(coordinator: Coordinator, hosts: list[HostRecord]) -> None:
-    async with coordinator.etcd() as etcd:
-        members = await etcd.members()
-        for host in hosts:
-            member = member_of(members, host)
-            if member is not None and member.peer_urls != (peer_url(host),):
-                await etcd.set_peer_url(member.id, peer_url(host))
-
-
-def _forget_previous_addresses(coordinator: Coordinator, host: HostRecord) -> None:
+def _forget_previous_addresses(coordinator: Coordinator, host: HostRecord, *, restart_etcd: bool) -> None:
     """Drop the previous addresses, and restart a kubelet that may have connected from one.
 
     It would otherwise wait on the dead connection until its node is NotReady.
+
+    `restart_etcd` closes the redirected connections to the member. Its peers keep them in a pool, by address, and
+    would use them for the member that has this address next.
     """
     remaining = tuple(address for address in host.facts.addresses if address not in host.previous_addresses)
-    restarts = host.restarts
+    restarts = dict(host.restarts)
     if remaining != host.facts.addresses:
-        restarts = {**host.restarts, "kubelet": now(coordinator)}
+        restarts["kubelet"] = now(coordinator)
+    if restart_etcd:
+        restarts["etcd"] = now(coordinator)
     facts = msgspec.structs.replace(host.facts, addresses=remaining)
     coordinator.publisher.update_host(host.name, previous_addresses=(), facts=facts, restarts=restarts)
 
@@ -94,14 +118,14 @@ class AnnounceAddresses(Phase):
             if blocker := coordinator.terms.blocker(name):
                 return Wait(blocker)
         try:
-            await announce(coordinator)
+            blocker = await announce(coordinator)
         except Unavailable as error:
             # Report what a host is still doing, if anything, in place of the error.
             for name in self.hosts:
                 if host_wait := host_health.not_converged(coordinator, name):
                     return Wait(host_wait, 1.0)
             return Wait(error.message, 1.0)
-        return DONE
+        return Wait(blocker, 1.0) if blocker else DONE
 
 
 @dataclass(frozen=True)

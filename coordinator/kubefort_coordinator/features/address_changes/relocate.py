@@ -1,4 +1,4 @@
-"""The relocate operation: bring back a cluster whose hosts were switched off and moved to another network.
+"""The relocate operation, `kfctl address set --all`: bring back a cluster whose hosts started with other addresses.
 
 All addresses change in one transaction. etcd keeps its members and its data: the agents redirect the old peer URLs
 until etcd has quorum again and has learned the new ones.
@@ -68,7 +68,7 @@ def _new_address(arguments: RelocateArguments, coordinator: Coordinator, host: H
     if not host_addresses.has_lost_address(coordinator, host):
         return host.address
     if host_addresses.connects_locally(coordinator, host.name):
-        candidate = arguments.address  # the coordinator's new address
+        candidate = arguments.address or host_addresses.detect_new_address(coordinator, host)
     else:
         candidate = coordinator.sessions.session(host.name).source
     return candidate if candidate in host_addresses.gained_addresses(coordinator, host) else None
@@ -101,7 +101,8 @@ def _connection_blocker(arguments: RelocateArguments, coordinator: Coordinator) 
     absent = [host.name for host in hosts if coordinator.sessions.facts_of(host.name) is None]
     if not absent:
         return None
-    hint = f"run `kfctl address reconnect {arguments.address}` on each; to go on without one, re-run with --skip HOST"
+    address = arguments.address or coordinator.records.settings().address
+    hint = f"run `kfctl address reconnect {address}` on each; to go on without one, re-run with --skip HOST"
     return f"{format_names(absent)} to connect: {hint}"
 
 
@@ -125,7 +126,7 @@ def _moved_hosts(arguments: RelocateArguments, coordinator: Coordinator) -> list
         names = format_names(without_address)
         raise Refused(
             f"cannot tell the new address of {names}: the agent does not connect from a new one",
-            f"re-run the command with --host-address {without_address[0]}=ADDRESS",
+            f"re-run the command with the argument {without_address[0]}=ADDRESS",
         )
     return moved
 
@@ -140,11 +141,16 @@ def _checked_plan(arguments: RelocateArguments, coordinator: Coordinator) -> _Re
         return _RelocationPlan(moved, cluster, waiting_for=blocker)
     if not moved and cluster != coordinator.records.require_cluster().cluster:
         raise Refused(
-            "no host has a new address, so the cluster is not being relocated",
+            "cannot change these settings here: no host has a new address",
             "run `kfctl apply -f cluster.yaml`, which changes these settings without downtime",
         )
     host_addresses.check(coordinator, moved, cluster, arguments.skipped)
     return _RelocationPlan(moved, cluster, waiting_for=None)
+
+
+def _moves_coordinator(arguments: RelocateArguments, coordinator: Coordinator) -> bool:
+    """Return whether the request has another address for the coordinator than the records."""
+    return bool(arguments.address) and canonical(arguments.address) != coordinator.records.settings().address
 
 
 def _quorum_problem(arguments: RelocateArguments, coordinator: Coordinator) -> str | None:
@@ -171,14 +177,13 @@ class SwitchAddresses(Phase):
         if blocker := _connection_blocker(self.arguments, coordinator):
             return Wait(blocker)
         plan = _checked_plan(self.arguments, coordinator)
-        coordinator_address = canonical(self.arguments.address)
         with coordinator.publisher.transaction():
             host_addresses.move(coordinator, plan.moved, plan.cluster)
             if plan.moved:
                 # An interrupted change of the virtual IP may have left addresses of the old network.
                 coordinator.publisher.update_cluster(other_vips=())
-            if plan.moved or coordinator.records.settings().address != coordinator_address:
-                coordinator.records.put_settings(CoordinatorSettings(coordinator_address, moved=True))
+            if self.arguments.address and (plan.moved or _moves_coordinator(self.arguments, coordinator)):
+                coordinator.records.put_settings(CoordinatorSettings(canonical(self.arguments.address), moved=True))
             if plan.moved:
                 self._mark_hosts_left_behind(coordinator)
         if problem := _quorum_problem(self.arguments, coordinator):
@@ -238,7 +243,7 @@ def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phas
 def check(arguments: RelocateArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused for what is already known not to work."""
     coordinator.records.require_bootstrapped_cluster()
-    if parse_address(arguments.address) is None:
+    if arguments.address and parse_address(arguments.address) is None:
         raise InvalidInput(f'"{arguments.address}" is not an IP address')
     for name in (*arguments.skipped, *arguments.addresses):
         coordinator.records.require_host(name)
@@ -253,7 +258,7 @@ def is_satisfied(arguments: RelocateArguments, coordinator: Coordinator) -> bool
     """Return whether every host is connected at its address, and no earlier change is unfinished."""
     plan = _checked_plan(arguments, coordinator)
     records = coordinator.records
-    if plan.moved or plan.waiting_for or records.settings().address != canonical(arguments.address):
+    if plan.moved or plan.waiting_for or _moves_coordinator(arguments, coordinator):
         return False
     relocations = [operation.state for operation in records.operations() if operation.state.kind == OPERATION_TYPE.name]
     return not relocations or relocations[-1].status == "succeeded"
@@ -306,7 +311,7 @@ def _service_ranges_off_subnet(plan: _RelocationPlan, coordinator: Coordinator) 
 OPERATION_TYPE: OperationType[RelocateArguments] = OperationType(
     name="relocate",
     arguments=RelocateArguments,
-    title=lambda _: "Relocate the cluster",
+    title=lambda _: "Switch all hosts to their new addresses",
     phases=phases,
     hosts=lambda arguments: arguments.hosts,
     needs=concurrency.RESTORE,

@@ -1,4 +1,8 @@
-"""The set-address operation: switch running hosts to addresses that the operator has added, in a rollout."""
+"""The set-address operation: switch the named hosts to addresses that they have.
+
+Hosts that have lost their address are out of service, and may have each other's, so they switch first and together.
+The others still work, and switch in a rollout.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar
 
-from kubefort.kubeadm.addresses import canonical
+from kubefort.kubeadm.addresses import canonical, ip_version, parse_address
 from kubefort.model.operations.operation import SetAddressArguments
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
@@ -62,6 +66,39 @@ class SwitchAddress(Phase):
         return DONE
 
 
+@dataclass(frozen=True, kw_only=True)
+class SwitchLostAddresses(Phase):
+    """Change the records of hosts that have lost their address, in one transaction. `addresses` is by host name."""
+
+    addresses: dict[str, str]
+    name: ClassVar[str] = "switch-lost-addresses"
+    exclusive: ClassVar[bool] = True
+
+    @property
+    def title(self) -> str:
+        return f"Switch {format_names([f'{name} to {address}' for name, address in self.addresses.items()])}"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        pending = _pending_addresses(self.addresses, coordinator)
+        for name in pending:
+            if coordinator.sessions.facts_of(name) is None:
+                return Wait(f"the agent on {name} to connect", 1.0)
+        if pending:
+            moved = _checked_records(coordinator, pending)
+            host_addresses.move(coordinator, moved, host_addresses.settings_after(coordinator, moved))
+        return DONE
+
+
+def _replaces_lost_address(coordinator: Coordinator, host: HostRecord, address: str) -> bool:
+    """Return whether a host reports that it no longer has its address of the IP family of `address`."""
+    facts = coordinator.sessions.facts_of(host.name)
+    if facts is None or parse_address(address) is None:
+        return False
+    if ip_version(address) == ip_version(host.address):
+        return host.address not in facts.addresses
+    return second_address(coordinator.records.require_cluster().cluster, host) not in facts.addresses
+
+
 def _checked_records(coordinator: Coordinator, addresses: dict[str, str]) -> list[HostRecord]:
     """Return the records of these hosts at their new addresses. Raises InvalidInput or Refused if those cannot work."""
     hosts = [coordinator.records.require_host(name) for name in addresses]
@@ -76,46 +113,59 @@ def resolve(arguments: SetAddressArguments, coordinator: Coordinator) -> SetAddr
     """Put the hosts in order. Those that have lost their address go first, because the others may depend on them."""
     coordinator.records.require_bootstrapped_cluster()
     hosts = [coordinator.records.require_host(name) for name in arguments.addresses]
-    lost = [host.name for host in hosts if host_addresses.has_lost_address(coordinator, host)]
-    return rollout.resolve(arguments, coordinator, arguments.addresses, first=lost)
+    lost = [host.name for host in hosts if _replaces_lost_address(coordinator, host, arguments.addresses[host.name])]
+    return rollout.resolve(replace(arguments, lost=tuple(lost)), coordinator, arguments.addresses, first=lost)
 
 
 def replan(arguments: SetAddressArguments, coordinator: Coordinator) -> SetAddressArguments:
     """Leave out the hosts that were removed."""
     addresses = {name: new for name, new in arguments.addresses.items() if coordinator.records.host(name)}
-    return replace(rollout.without_removed(arguments, coordinator), addresses=addresses)
+    lost = tuple(name for name in arguments.lost if name in addresses)
+    return replace(rollout.without_removed(arguments, coordinator), addresses=addresses, lost=lost)
 
 
 def check(arguments: SetAddressArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput or Refused unless each host has its new address, and the cluster can use it."""
     rollout.check(arguments, coordinator)
-    _checked_records(coordinator, _pending_addresses(arguments, coordinator))
+    _checked_records(coordinator, _pending_addresses(arguments.addresses, coordinator))
 
 
-def _pending_addresses(arguments: SetAddressArguments, coordinator: Coordinator) -> dict[str, str]:
+def _pending_addresses(addresses: dict[str, str], coordinator: Coordinator) -> dict[str, str]:
     """Return the new addresses, by host name, that are not recorded yet."""
-    return {name: new for name, new in arguments.addresses.items() if not _uses_address(coordinator, name, new)}
+    return {name: new for name, new in addresses.items() if not _uses_address(coordinator, name, new)}
 
 
 def is_satisfied(arguments: SetAddressArguments, coordinator: Coordinator) -> bool:
     return all(_uses_address(coordinator, name, new) for name, new in arguments.addresses.items())
 
 
+def _after_switch(coordinator: Coordinator, hosts: tuple[str, ...]) -> Iterator[Phase]:
+    """Yield the phases that make the cluster follow the new records of these hosts."""
+    control_planes = tuple(name for name in hosts if coordinator.records.require_host(name).role == CONTROL_PLANE)
+    if control_planes:
+        yield AnnounceAddresses(host=control_planes[0], hosts=control_planes)
+        for addon in content.using_endpoint(coordinator):
+            yield InstallAddon(addon=addon.name)
+    yield WaitForAddresses(hosts=hosts)
+
+
 def phases(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     def step(batch: rollout.Batch) -> Iterator[Phase]:
         for name in batch:
             yield SwitchAddress(host=name, address=arguments.addresses[name])
-        if coordinator.records.require_host(batch[0]).role == CONTROL_PLANE:
-            yield AnnounceAddresses(host=batch[0], hosts=batch)
-            for addon in content.using_endpoint(coordinator):
-                yield InstallAddon(addon=addon.name)
-        yield WaitForAddresses(hosts=batch)
+        yield from _after_switch(coordinator, batch)
 
     def is_switched_or_lost(name: str) -> bool:
         lost = host_addresses.has_lost_address(coordinator, coordinator.records.require_host(name))
         return lost or _uses_address(coordinator, name, arguments.addresses[name])
 
-    return rollout.phases(arguments, coordinator, step, done=is_switched_or_lost)
+    repair: list[Phase] = []
+    if arguments.lost:
+        repair.append(SwitchLostAddresses(addresses={name: arguments.addresses[name] for name in arguments.lost}))
+        repair += _after_switch(coordinator, arguments.lost)
+    working_hosts = [name for name in arguments.hosts if name not in arguments.lost]
+    order = rollout.batches(arguments, coordinator, working_hosts)
+    return (*repair, *rollout.phases(arguments, coordinator, step, order=order, done=is_switched_or_lost))
 
 
 def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[str, ...]:
@@ -124,7 +174,7 @@ def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[
     cluster = records.require_cluster().cluster
     moved = [
         host_addresses.with_address(coordinator, records.require_host(name), address)
-        for name, address in _pending_addresses(arguments, coordinator).items()
+        for name, address in _pending_addresses(arguments.addresses, coordinator).items()
     ]
     lines = []
     if any(host.role == CONTROL_PLANE for host in moved):

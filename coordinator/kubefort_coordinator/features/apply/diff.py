@@ -216,16 +216,19 @@ def _with_new_addresses(
     Raises InvalidInput if the file's endpoint is an address that a host gives up.
     """
     hosts = {host.name: host for host in members}
+    endpoint_address = canonical(split_endpoint(cluster.endpoint)[0]) if cluster.endpoint else None
     for name, new_address in new_addresses.items():
         old_address = hosts[name].address
         if ip_version(new_address) != ip_version(old_address):
             continue  # an address of the other IP family replaces only the host's second address
-        if file.endpoint and canonical(split_endpoint(file.endpoint)[0]) == old_address:
+        may_be_new_endpoint = old_address != endpoint_address and old_address in new_addresses.values()
+        if file.endpoint and canonical(split_endpoint(file.endpoint)[0]) == old_address and not may_be_new_endpoint:
             raise InvalidInput(
                 f"endpoint: {file.endpoint} is at the address that {name} gives up",
                 f'write {new_address} in its place, or set `endpoint: ""`, and re-run the command; nothing was changed',
             )
-        cluster = with_endpoint(cluster, old_address, new_address)
+        if old_address == endpoint_address:  # and not the one that the endpoint has just got, in an exchange
+            cluster = with_endpoint(cluster, old_address, new_address)
         hosts[name] = msgspec.structs.replace(hosts[name], address=new_address)
     return cluster, list(hosts.values())
 

@@ -73,7 +73,9 @@ class Trust:
         """Return what this coordinator tells a host that has found no leader."""
         sees_leader = self._election.serving is not None or self._election.sees_leader
         with self._open_state() as (records, _):
-            return replica_status.describe(records, self._election.directory, sees_leader=sees_leader)
+            return replica_status.describe(
+                records, self._election.directory, sees_leader=sees_leader, own_address=self._election.own_address()
+            )
 
     @contextlib.contextmanager
     def _open_state(self) -> Iterator[tuple[Records, Pki]]:

@@ -37,7 +37,7 @@ from kubefort_coordinator.features.power.lost_quorum import LostQuorum
 from kubefort_coordinator.features.replication import leaderless_shutdown
 from kubefort_coordinator.features.replication.full_etcd import FullEtcd
 from kubefort_coordinator.features.replication.memory import ReplicationMemory
-from kubefort_coordinator.features.replication.replica import Replica, move
+from kubefort_coordinator.features.replication.replica import CAMPAIGN_DELAY_S, Replica, move
 
 LOG = log.get("election")
 POLL_INTERVAL_S = 0.5
@@ -210,6 +210,10 @@ class LeaderElection:
                     await replica.store.durable()
             if coordinator.memory(ReplicationMemory).migrate.is_set():
                 await replica.store.hand_over(replica.config.address)
+            has_resigned = coordinator.memory(ReplicationMemory).resign.is_set()
+        if has_resigned:
+            await replica.in_thread(replica.resign)
+            await asyncio.sleep(CAMPAIGN_DELAY_S)  # otherwise this coordinator is usually the first to campaign again
 
     async def _serve(self, coordinator: Coordinator, replica: Replica | None = None) -> None:
         """Serve until the state must migrate to the other store, or until the replica loses the lease or resigns."""

@@ -12,8 +12,13 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.replication.etcd_store import HEAD, PREFIX, Head
 
 
-def describe(records: Records, directory: Path, *, sees_leader: bool = False) -> ReplicaStatus:
-    """Describe the state in a coordinator's `directory`. Raises Refused without a cluster."""
+def describe(
+    records: Records, directory: Path, *, sees_leader: bool = False, own_address: str | None = None
+) -> ReplicaStatus:
+    """Describe the state in a coordinator's `directory`. Raises Refused without a cluster.
+
+    `own_address` is the recorded address of this host, if that is known.
+    """
     cluster = records.require_cluster()
     control_planes = records.control_plane_hosts()
     encoded_head = records.store.get(HEAD, f"{PREFIX}{cluster.store_epoch}/")
@@ -24,4 +29,5 @@ def describe(records: Records, directory: Path, *, sees_leader: bool = False) ->
         keep_off=tuple(host.name for host in control_planes if host.power.before_restore or not host.key_hashes),
         sees_leader=sees_leader,
         taking_over=(directory / paths.FORCE_TAKEOVER.name).exists(),
+        host=next((host.name for host in control_planes if host.address == own_address), ""),
     )

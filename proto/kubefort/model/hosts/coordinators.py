@@ -53,6 +53,7 @@ class ReplicaStatus(Document, frozen=True):
         keep_off: The control-plane hosts that were revoked, or that a restore has left out.
         sees_leader: It serves, or it has just found another coordinator that does.
         taking_over: An operator has told it to continue as the only coordinator.
+        host: The name of its host, if known. That host may answer at the recorded address of another one.
     """
 
     control_planes: Annotated[dict[str, str], Limit(valid=is_address, expected="an IP address")]
@@ -60,6 +61,7 @@ class ReplicaStatus(Document, frozen=True):
     keep_off: tuple[str, ...] = ()
     sees_leader: bool = False
     taking_over: bool = False
+    host: str = ""
 
 
 def load(path: Path) -> Coordinators | None:

@@ -232,22 +232,28 @@ class ServicePoolArguments(Document, frozen=True):
 
 
 class SetAddressArguments(RolloutOptions, frozen=True):
-    """Switch hosts to addresses that they already have. `addresses` maps host names to them."""
+    """Switch hosts to addresses that they already have.
+
+    Attributes:
+        addresses: Host name → its new address.
+        lost: The hosts that no longer have their old address. The coordinator fills this in.
+    """
 
     addresses: dict[str, str]
+    lost: tuple[str, ...] = ()
 
 
 class RelocateArguments(Document, frozen=True):
-    """Bring back a cluster whose hosts were moved to another network. An empty value keeps the setting.
+    """Switch all hosts that have lost their address to their new one. An empty value keeps the setting.
 
     Attributes:
-        address: The new address of the coordinator's host.
+        address: The new address of the coordinator's host. If empty, it follows the host's record.
         addresses: Host name → its new address, if that is not the one from which its agent connects.
         skipped: The hosts that are not waited for.
         hosts: All other hosts. The coordinator fills this in.
     """
 
-    address: str
+    address: str = ""
     vip: str = ""
     endpoint: str = ""
     service_addresses: tuple[str, ...] = ()

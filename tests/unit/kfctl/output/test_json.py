@@ -70,7 +70,7 @@ COMMANDS = {
     "node drain": "w1 --yes",
     "node label": "w1 disk=ssd",
     "node taint": "w1 gpu:NoSchedule",
-    "address set": "w1 10.0.0.9",
+    "address set": "w1=10.0.0.9",
     "node reboot": "w1 --yes",
     "node power status": "w1",
     "node power on": "w1",
@@ -134,7 +134,6 @@ COMMANDS = {
     "reset": "--dry-run",
     "version": "",
     "accept-data": "cp1 --yes",
-    "address relocate": "--yes",
     "address reconnect": "127.0.0.1:PORT --dry-run",
 }
 
@@ -246,8 +245,6 @@ def test_json_output_of_every_command_matches_documented_shape(
             "PIN", identity.certificate_hash(fake.ca.pem)
         )
         own = ("--kfctl-config", "new.json") if command in ("operator request", "operator accept") else ()
-        if command == "address relocate":
-            paths.DATABASE.touch()
         if command == "address reconnect":  # the commands before it need a host that has not joined
             fake.ca.identity("cp1").save(paths.IDENTITY)
             paths.AGENT_CONFIG.write_text(f"coordinator: [192.0.2.9:{coordinator.port}]")

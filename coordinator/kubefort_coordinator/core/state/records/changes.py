@@ -135,6 +135,7 @@ class HostChanges(TypedDict, total=False):
     synced_term: int
     leaving: bool
     previous_addresses: tuple[str, ...]
+    awaits_peer_url: bool
     left_behind: bool
     power: PowerRecord
     bmc: Bmc | None

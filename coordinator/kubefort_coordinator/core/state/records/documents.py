@@ -360,6 +360,7 @@ class HostRecord(Document, frozen=True):
         synced_term: The newest term in which the host has followed this coordinator. It cannot diverge again in it.
         leaving: Whether a forced reset of the host is running. The host then gets no secrets or certificates.
         previous_addresses: See Node, and kubefort_coordinator.features.address_changes.host_addresses.
+        awaits_peer_url: The host has taken the address of another etcd member, and etcd does not list it there yet.
         left_behind: The cluster moved to another network without the host. No route leads to it until it connects.
     """
 
@@ -408,6 +409,7 @@ class HostRecord(Document, frozen=True):
     untainted: bool = False
     accepted_data: tuple[str, ...] = ()
     previous_addresses: tuple[str, ...] = ()
+    awaits_peer_url: bool = False
     left_behind: bool = False
     power: PowerRecord = PowerRecord()
     bmc: Bmc | None = None

@@ -17,9 +17,12 @@ from kubefort.model.settings.cluster import VirtualIP
 from kubefort_agent import desired
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
+from kubefort_agent.core.resources.peer_redirect import PeerRedirect
 from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.api import claims
 from kubefort_coordinator.core.checks import preflight
+from kubefort_coordinator.core.checks.etcd_members import peer_url
+from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.address_changes import controller, host_addresses
 from msgspec.structs import replace
@@ -139,6 +142,107 @@ async def test_host_that_boots_with_another_address_is_followed(running: Running
     assert running.fakes.etcd.log == ["https://192.0.2.2:2380 becomes https://192.0.2.50:2380"] * (name == "cp-2")
     assert coordinator.records.require_host(name).previous_addresses == ()
     assert coordinator.publisher.spec(name).restarts == {}
+
+
+async def boot_all(running: Running, last_bytes: dict[str, int]) -> dict[str, str]:
+    """Reconnect hosts with the addresses that end in these numbers, and return the addresses by host name."""
+    new = {name: f"192.0.2.{last}" for name, last in last_bytes.items()}
+    for name, address in new.items():
+        await boot(running, name, address)
+    return new
+
+
+@pytest.mark.parametrize("kind", ["set-address", "relocate"])
+@pytest.mark.parametrize(
+    "last_bytes",
+    [
+        pytest.param({"cp-2": 4, "w-1": 2}, id="worker and control plane"),
+        pytest.param({"cp-1": 2, "cp-2": 1}, id="two members, with the endpoint"),
+        pytest.param({"cp-1": 2, "cp-2": 3, "cp-3": 1}, id="ring of members"),
+        pytest.param({"cp-1": 2, "cp-2": 4, "w-1": 1}, id="ring with a worker"),
+        pytest.param({"cp-2": 3, "cp-3": 50}, id="chain"),
+    ],
+)
+async def test_hosts_that_have_each_others_addresses_move_together(
+    running: Running, kind: str, last_bytes: dict[str, int]
+) -> None:
+    coordinator = running.world.coordinator
+    members = running.fakes.etcd.members_
+    host_at = {peer_url(host): host.name for host in coordinator.records.control_plane_hosts()}
+    member_ids = {host_at[member.peer_urls[0]]: member.id for member in members.values()}
+    expected = dict(zip(NAMES, addresses(running), strict=True)) | await boot_all(running, last_bytes)
+    named = {name: expected[name] for name in last_bytes}
+    request = SetAddressArguments(named) if kind == "set-address" else RelocateArguments()
+
+    state = await running.end((await running.start(kind, request)).id)
+
+    assert (state.status, state.error, addresses(running)) == ("succeeded", "", list(expected.values()))
+    for name, member_id in member_ids.items():
+        assert members[member_id].peer_urls == (f"https://{expected[name]}:2380",)
+    assert not any(host.previous_addresses or host.awaits_peer_url for host in coordinator.records.hosts())
+    assert coordinator.records.settings().address == expected["cp-1"]
+    assert coordinator.records.require_cluster().cluster.endpoint == f"{expected['cp-1']}:6443"
+    for name in NAMES:
+        assert coordinator.routes.table.routes[coordinator.publisher.spec(name).node.pod_cidrs[0]] == expected[name]
+
+
+async def test_member_gets_a_peer_url_only_after_every_host_has_stopped_redirecting_it(running: Running) -> None:
+    coordinator, log = running.world.coordinator, running.fakes.etcd.log
+    new = await boot_all(running, {"cp-2": 3, "cp-3": 2})
+    moved = [
+        host_addresses.with_address(coordinator, coordinator.records.require_host(name), new[name]) for name in new
+    ]
+    host_addresses.move(coordinator, moved, coordinator.records.require_cluster().cluster)
+
+    async def step() -> list[tuple[str, str]]:
+        """Take one step once the hosts have converged, and return what cp-1, which has not moved, then redirects."""
+        await running.world.until(lambda: not any(not_converged(coordinator, name) for name in CONTROL_PLANES))
+        await controller.step(coordinator)
+        redirects = desired._peer_redirect(coordinator.publisher.spec("cp-1"))
+        return [move for redirect in redirects if isinstance(redirect, PeerRedirect) for move in redirect.moves]
+
+    assert await step() == [("192.0.2.3", "192.0.2.2")]
+    assert log == ["https://192.0.2.2:2380 becomes https://192.0.2.3:9"]
+    assert [name for name in CONTROL_PLANES if "etcd" in coordinator.publisher.spec(name).restarts] == ["cp-2"]
+
+    await running.world.host_named("cp-1").stop()
+    coordinator.publisher.update_host("cp-1", restarts={"kubelet": "now"})  # cp-1 is now behind its spec
+    await controller.step(coordinator)
+    assert len(log) == 1
+    running.world.host_named("cp-1").start()
+    assert await step() == []
+    await step()
+    assert log[1:] == [
+        "https://192.0.2.3:2380 becomes https://192.0.2.2:2380",
+        "https://192.0.2.3:9 becomes https://192.0.2.3:2380",
+    ]
+
+
+async def test_exchange_is_refused_unless_the_other_host_has_given_up_its_address(running: Running) -> None:
+    before = addresses(running)
+
+    async def refused(new: dict[str, str]) -> None:
+        with pytest.raises(grpc.aio.AioRpcError) as caught:
+            await running.start("set-address", SetAddressArguments(new))
+        assert caught.value.code() == grpc.StatusCode.PERMISSION_DENIED
+
+    both = await boot_all(running, {"cp-2": 4, "w-1": 2})
+    await follow(running)
+    await refused({"w-1": both["w-1"]})
+    await boot(running, "cp-2", "192.0.2.4", "192.0.2.2")
+    await refused(both)
+    await running.world.host_named("cp-2").stop()
+    await running.world.until(lambda: running.world.coordinator.sessions.facts_of("cp-2") is None)
+    await refused(both)
+    assert addresses(running) == before
+
+
+async def test_hosts_find_a_coordinator_whose_new_address_is_still_another_hosts(running: Running) -> None:
+    await running.world.host_named("w-1").stop()
+    await boot(running, "cp-1", "192.0.2.4", source="127.0.0.1")
+    await follow(running)
+    await controller.annotate_nodes(running.world.coordinator, {})
+    assert running.fakes.kubernetes.nodes["w-1"]["metadata"]["annotations"][COORDINATOR_ADDRESS] == "192.0.2.4"
 
 
 async def test_worker_returns_to_an_address_that_it_gave_up(running: Running) -> None:
