@@ -289,7 +289,7 @@ def test_lost_address_and_rejected_clone_have_fixes() -> None:
     refused, lost = findings(overview(seen, vip=False))
     assert (refused.detail, refused.command) == ("another machine", "put it back\nor reset it")
     assert "address 10.0.0.1" in lost.message
-    assert "kfctl address set cp1 10.0.0.7" in lost.command
+    assert "kfctl address set cp1=10.0.0.7" in lost.command
 
 
 def test_missing_verified_snapshot_is_a_warning() -> None:
