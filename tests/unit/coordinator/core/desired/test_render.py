@@ -174,6 +174,7 @@ def test_upgrading_host_spec_has_old_and_new_version() -> None:
 
 HOST_VALUES: dict[str, Any] = {
     "previous_addresses": ("192.0.2.77",),
+    "awaits_peer_url": True,
     "left_behind": True,
     "accepted_data": ("token",),
     "bmc": Bmc("ipmi://bmc", "admin", "password"),
