@@ -169,10 +169,17 @@ def _fixes_of_group(group: Finding, examples: Sequence[Finding]) -> Fixes:
     fixes_by_host = [example.fixes for example in examples]
     described_hosts = {example.host for example in examples}
     declared = findings.CATALOGUE[group.reason] if group.reason in _FIXED_BY_NAME else None
+    if group.reason == findings.AGENT_DISCONNECTED.id and not _are_all_unreachable(examples):
+        # Nothing suggests that the other hosts are off. After a change of leader, all agents are briefly disconnected.
+        declared = None
     for name in group.hosts[: fixes.MAX_HOSTS]:
         if name not in described_hosts:
             fixes_by_host.append(declared.fixes_for(name) if declared else ())
     return fixes.merged(fixes_by_host) or (fixes.host_details(group.hosts[0]),)
+
+
+def _are_all_unreachable(examples: Sequence[Finding]) -> bool:
+    return bool(examples) and all(example.reason == findings.HOST_UNREACHABLE.id for example in examples)
 
 
 def each_cause(host_messages: Sequence[tuple[str, str]]) -> str:

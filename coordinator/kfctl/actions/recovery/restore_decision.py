@@ -283,10 +283,13 @@ def take_over(view: ClusterView, without: Collection[str]) -> RestoreStep | Rest
             "WrongHost", message, f"run `kfctl doctor` as root on {rejecting[0]}, and do what it says"
         )
     if silent := [name for name in view.silent if name not in without]:
+        advice = "run `kfctl doctor` on those hosts"
+        if down := [name for name in silent if name in view.down]:
+            advice = f"power on {listed(down)}, or repair the network; if a host runs, run `kfctl doctor` on it"
         return RestoreRefusal(
             "NotAnswering",
             f"no answer from the coordinator on {listed(silent)}, which may lead or have newer state",
-            "power those hosts on, or repair the network; if a host runs, run `kfctl doctor` on it\n"
+            f"{advice}\n"
             f"only if none of them leads, run kfctl coordinator take-over --without {_as_shell_argument(view.silent)}",
         )
     loses = ["running operations are aborted"]

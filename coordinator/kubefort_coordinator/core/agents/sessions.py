@@ -153,7 +153,7 @@ class AgentSessions:
         return max(self._overdue_s(host), _JUST_DISCONNECTED_S)
 
     def expect_reconnect(self) -> None:
-        """Note that all agents now reconnect, as they do when the number of coordinators changes."""
+        """Note that all agents reconnect, as they do when the leader or the number of coordinators changes."""
         self.reconnect_began = time.monotonic()
 
     def is_reconnecting(self, host: str) -> bool:

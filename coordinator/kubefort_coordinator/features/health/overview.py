@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -33,6 +34,9 @@ from kubefort_coordinator.features.nodes import drain
 PROBE_WAIT_S = 0.05
 PROBE_MAX_AGE_S = 15.0
 RECONNECT_POLL_S = 0.5
+HANDOVER_S = 30.0
+HANDOVER_PROBES = 3
+"""For HANDOVER_S, a new coordinator and its hosts are busy, so a host must miss this many probes to be unreachable."""
 
 
 class CheckedOverviews(Overviews):
@@ -167,8 +171,17 @@ class CheckedOverviews(Overviews):
         names = dict.fromkeys((*control_planes, *(row.name for row in disconnected[:LIVE_WORKERS])))
         addresses = [self._coordinator.records.require_host(name).address for name in names]
 
+        is_handover = time.monotonic() - self._coordinator.sessions.reconnect_began < HANDOVER_S
+        attempts = HANDOVER_PROBES if is_handover else 1
+
+        async def responds(address: str) -> bool:
+            for _ in range(attempts):
+                if await is_reachable(address):
+                    return True
+            return False
+
         async def probe() -> frozenset[str]:
-            answers = await asyncio.gather(*map(is_reachable, addresses))
+            answers = await asyncio.gather(*map(responds, addresses))
             return frozenset(name for name, answer in zip(names, answers, strict=True) if not answer)
 
         return self._unreachable.refresh(probe) if names else None

@@ -63,7 +63,6 @@ class LeaderElection:
     serving: Coordinator | None = field(default=None, init=False)
     server: Server | None = field(default=None, init=False)
     sees_leader: bool = field(default=False, init=False)
-    _has_migrated: bool = field(default=False, init=False)
     _last_error: str | None = field(default=None, init=False)
     _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
 
@@ -222,8 +221,8 @@ class LeaderElection:
         tasks: list[asyncio.Task[object]] = []
         if (countdown := self._countdown()) is not None:  # continue what an earlier leader or process began
             coordinator.shutdown.begin(countdown)
-        if self._has_migrated:  # this process has closed the agents' connections to change the store
-            coordinator.sessions.expect_reconnect()
+        # Every agent must find this coordinator first. Until then, a health check would take running hosts for lost.
+        coordinator.sessions.expect_reconnect()
         try:
             await server.start(self.listen)
             self.serving = coordinator
@@ -243,7 +242,6 @@ class LeaderElection:
         finally:
             self.serving = None
             self.server = None
-            self._has_migrated = requests.migrate.is_set()
             for task in tasks:
                 task.cancel()
             await server.stop()
