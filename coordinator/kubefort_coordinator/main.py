@@ -20,6 +20,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.operations.restore import RestorePlan, RestoreRequest, StoredState
 from kubefort.model.reports.etcd_status import EtcdStatus
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import SnapshotOverview
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
@@ -36,7 +37,7 @@ from kubefort_coordinator.core.state.records.documents import CoordinatorSetting
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.features.backups import backup, backup_file, backup_origin, snapshots
-from kubefort_coordinator.features.etcd_repair import etcd_status
+from kubefort_coordinator.features.etcd_repair import etcd_status, space
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
 from kubefort_coordinator.features.power.lost_quorum import local_power
 from kubefort_coordinator.features.registry import with_features
@@ -148,6 +149,8 @@ def _add_outage_commands(add_command: _AddCommand) -> None:
 
     add_command("etcd-status", "Ask the etcd members for their status without a leader.", "The output is JSON.")
 
+    add_command("etcd-space", "Find out what fills etcd without a leader.", "The output is JSON.")
+
     command = add_command("power", "Read a host's BMC while no coordinator is the leader.", "The output is JSON.")
     command.add_argument("host", metavar="HOST", help="Name of the host.")
     command.add_argument("--on", action="store_true", help="Also power the host on.")
@@ -235,6 +238,12 @@ async def local_etcd_status(state_dir: Path) -> EtcdStatus:
         members = (await etcd_status.read(coordinator)).members
     # No agent is connected to this copy, so none can vouch for a member that is only slow.
     return EtcdStatus(tuple(msgspec.structs.replace(member, unknown=False) for member in members))
+
+
+async def local_etcd_space(state_dir: Path) -> list[Finding]:
+    """Return the finding about a full etcd, if it applies, without the help of a leader."""
+    with _open_copy_of_state(state_dir) as coordinator:
+        return await space.check(coordinator)
 
 
 def _read_secret() -> str:
@@ -331,10 +340,19 @@ def _run_command(arguments: argparse.Namespace) -> None:
             _print_json(prepare_restore(state_dir, secret, request))
         case "describe":
             _print_json(_describe_backup(arguments) if arguments.backup else describe_state(state_dir))
+        case _:
+            _run_outage_command(arguments)
+
+
+def _run_outage_command(arguments: argparse.Namespace) -> None:
+    state_dir: Path = arguments.state_dir
+    match arguments.command:
         case "snapshots":
             _print_json(list_snapshots(state_dir))
         case "etcd-status":
             _print_json(asyncio.run(local_etcd_status(state_dir)))
+        case "etcd-space":
+            _print_json(asyncio.run(local_etcd_space(state_dir)))
         case "power":
             _print_json(asyncio.run(local_power(state_dir, arguments.host, on=arguments.on, force=arguments.force)))
 

@@ -164,9 +164,10 @@ ETCD_SPACE = declare(
     "warning",
     "etcd's database is close to its quota",
     fixes.kfctl("etcd", "defrag"),
-    by_hand("if that does not help, delete unneeded objects or raise quota-backend-bytes in etcd's extraArgs"),
+    fixes.inspect("kfctl", "doctor", shows="names the largest kinds, and a higher quota if they need one"),
     from_agent=True,
 )
+ETCD_FULL = declare("EtcdFull", "error", "etcd is full and rejects writes")
 ETCD_FOUNDER = declare(
     "EtcdFounder",
     "warning",

@@ -15,6 +15,7 @@ T = TypeVar("T")
 Output = Literal["text", "json"]
 
 SKIP_PROMPT = "Skip the confirmation prompt."
+_BYTES_PER_UNIT = {"Mi": 1 << 20, "Gi": 1 << 30}
 _SECONDS_PER_UNIT = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
@@ -47,6 +48,19 @@ class Duration(Parameter):
 
 
 DURATION = Duration()
+
+
+class Size(Parameter):
+    """A positive size such as 512Mi, 4GiB or a plain number, converted to bytes."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        match = re.fullmatch(r"([1-9][0-9]{0,14})(?:(Mi|Gi)B?)?", str(value))
+        if match is None:
+            self.fail(f"{value!r} is not a valid size; use a value such as 512Mi or 4Gi", param, ctx)
+        number, unit = match.groups()
+        return int(number) * _BYTES_PER_UNIT.get(unit, 1)
 
 
 class Names(Parameter):

@@ -9,6 +9,7 @@ import click
 from kfctl.cli.options import (
     SKIP_PROMPT,
     Output,
+    Size,
     confirm,
     operation_options,
     output_option,
@@ -52,9 +53,14 @@ def rebuild(config: Path, *, host: str, force: bool, timeout: float, dry_run: bo
 
 
 @command.command()
+@click.option(
+    "--quota",
+    type=Size(),
+    help="First raise the quota of etcd's database to this size, such as 4Gi. Requires root on a control-plane host.",
+)
 @operation_options("60m")
 @click.pass_obj
-def defrag(config: Path, *, timeout: float, dry_run: bool, output: Output) -> None:
+def defrag(config: Path, *, quota: int | None, timeout: float, dry_run: bool, output: Output) -> None:
     """Compact and defragment etcd to free disk space.
 
     The command discards old revisions, defragments one member at a time, and clears the NOSPACE alarm. Current data is
@@ -63,14 +69,24 @@ def defrag(config: Path, *, timeout: float, dry_run: bool, output: Output) -> No
     Kubefort does this automatically when etcd raises the NOSPACE alarm. If etcd is full and stores the coordinator
     state, the command waits until the coordinators have freed enough space to elect a leader.
 
+    If the current objects fill etcd, use --quota; `kfctl doctor` suggests a size. The command then checks the disk of
+    every member, restarts one member at a time with the new quota, and records it in the cluster's settings. If no
+    coordinator can lead, this host runs the only one until etcd works again, which aborts running operations.
+
     \b
     Examples:
       # Defragment all members
       kfctl etcd defrag
+      # Make room in an etcd that is full of current objects
+      kfctl etcd defrag --quota 4Gi
     """
+    from kfctl.actions.recovery.full_etcd import QuotaRaise
     from kfctl.actions.recovery.leaderless import defragment
 
-    run(defragment(config, timeout, output, dry_run=dry_run))
+    if quota is None:
+        run(defragment(config, timeout, output, dry_run=dry_run))
+    else:
+        run(QuotaRaise(config, quota, timeout, output, dry_run=dry_run).run())
 
 
 @command.group()

@@ -64,11 +64,16 @@ _BROKEN_DNS = (
 _BROKEN_WEBHOOK = _any(findings.WEBHOOK_UNAVAILABLE)
 _BROKEN_API = (_any(findings.API_NOT_CHECKED), _BROKEN_WEBHOOK)
 _NO_QUORUM = (_any(findings.ETCD_QUORUM_LOST),)
+_FULL_ETCD = _any(findings.ETCD_FULL)
 
 CAUSES: Mapping[FindingPattern, Sequence[FindingPattern]] = {
     _any(findings.NODE_NOT_READY): (*_HOST_AWAY, _EXPIRED_AGENT, *_BROKEN_RUNTIME),
     _any(findings.NODE_CONDITION): _HOST_AWAY,
     _any(findings.COMPONENT_UNHEALTHY): _HOST_AWAY,
+    _with_subject(findings.COMPONENT_UNHEALTHY, "etcd"): (*_HOST_AWAY, _FULL_ETCD),
+    _with_subject(findings.COMPONENT_UNHEALTHY, "kube-apiserver"): (*_HOST_AWAY, _FULL_ETCD),
+    _with_subject(findings.COMPONENT_UNHEALTHY, "kube-controller-manager"): (*_HOST_AWAY, _FULL_ETCD),
+    _with_subject(findings.COMPONENT_UNHEALTHY, "kube-scheduler"): (*_HOST_AWAY, _FULL_ETCD),
     _any(findings.NOT_CONVERGED): _HOST_AWAY,
     _any(findings.HEALTH_UNKNOWN): _HOST_AWAY,
     _any(findings.POD_NOT_CREATED): (_BROKEN_WEBHOOK,),

@@ -33,6 +33,9 @@ def diagnose(overview: Overview, *, advice: bool = False) -> tuple[Finding, ...]
     if any(finding.reason == findings.KEY_ROTATION_UNFINISHED.id for finding in from_health_check):
         # Both findings report the same rotation. Keep the health check's, because only it knows which CAs to rotate.
         about_hosts = [finding for finding in about_hosts if finding.reason != findings.CA_ROTATION_UNFINISHED.id]
+    if any(finding.reason == findings.ETCD_FULL.id for finding in from_health_check):
+        # The agents know only the size of the database, and not what fills it.
+        about_hosts = [finding for finding in about_hosts if finding.subject != findings.ETCD_SPACE.id]
 
     problems = [finding for finding in about_hosts if finding.reason in _DOWN_OR_DISCONNECTED]
     if overview.cluster is None:

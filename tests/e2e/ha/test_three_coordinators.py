@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 from kubefort import __version__
@@ -118,6 +119,78 @@ def test_full_etcd_is_freed_without_a_leader(operator: Operator) -> None:
     operator.retry("a write", lambda: operator.kubectl("create", "configmap", "after-that") != "", 60)
     operator.retry("three coordinators", lambda: three_coordinators(operator), 60)
     checks.etcd_healthy(operator)
+
+
+def doctor(host: Host) -> list[dict[str, Any]]:
+    """Return the findings of `kfctl doctor` in a cluster whose hosts all run, so that none may be said to be off."""
+    output = host.run("sh", "-c", "kfctl doctor -o json 2>/dev/null || true", timeout=120)
+    problems: list[dict[str, Any]] = json.loads(output)
+    print(f"doctor on {host.name}: {[(problem['reason'], problem['message']) for problem in problems]}")
+    for problem in problems:
+        assert problem["reason"] != "HostUnreachable", problem
+        assert all(fix["kind"] != "power-on" for fix in problem["fixes"]), problem
+    return problems
+
+
+def fill_until_no_coordinator_can_free_space(operator: Operator) -> None:
+    """Fill etcd with custom resources, and again if the coordinators can make room by defragmenting it."""
+
+    def have_given_up() -> bool:
+        journals = [host.run("journalctl", "-u", "kubefort-coordinator") for host in operator.hosts]
+        return any("etcd is still full" in journal for journal in journals)
+
+    while not have_given_up():
+        full_etcd.fill_with_custom_resources(operator)
+        for leader in operator.leaders():
+            leader.run("systemctl", "restart", "kubefort-coordinator")  # a full etcd grants no new lease
+        operator.retry("the coordinators' attempt", lambda: have_given_up() or operator.leaders(), 200, interval=3)
+
+
+def test_doctor_leads_out_of_an_etcd_full_of_custom_resources(operator: Operator) -> None:
+    first, second, third = operator.hosts
+    fill_until_no_coordinator_can_free_space(operator)
+    (finding,) = doctor(second)
+    print(finding)
+    assert (finding["reason"], operator.leaders()) == ("EtcdFull", [])
+    assert finding["detail"].startswith("the largest kinds are example.com/widgets (")
+    (fix,) = finding["fixes"]
+    command = fix["arguments"]
+    assert command == ["kfctl", "etcd", "defrag", "--quota", "96Mi"]
+    assert second.run_coded(*command[:-1], "9Gi", check=False)[0] != 0
+    print(second.run(*command, "--dry-run"))
+    assert operator.leaders() == []
+
+    members_down = 0
+    began = time.monotonic()
+    with BackgroundCommand(first, *command) as on_first, BackgroundCommand(second, *command) as on_second:
+        try:
+            with BackgroundCommand(third, "sh", "-c", _count_members_down(operator)) as watch:
+                while (on_first.running or on_second.running) and time.monotonic() - began < 420:
+                    doctor(third)
+                members_down = max(map(int, watch.output.split()))
+            on_first.succeed(1)
+            on_second.succeed(1)
+        finally:
+            print(f"after {time.monotonic() - began:.0f} s:", on_first.output, on_second.output, sep="\n---\n")
+    assert members_down == 1
+
+    operator.kubectl("delete", "--raw", "/apis/example.com/v1/namespaces/default/widgets", timeout=180)
+    operator.retry("three coordinators", lambda: three_coordinators(operator), 180)
+    operator.kfctl("etcd", "defrag")
+    operator.kubectl("create", "configmap", "after-the-widgets")
+    assert str(96 << 20) in operator.kfctl("config", "view")
+    assert "example.com/widgets" in operator.kfctl("events")
+    for host in operator.hosts:
+        assert f"--quota-backend-bytes={96 << 20}" in host.run("pgrep", "-ax", "etcd")
+    operator.retry("no errors", lambda: all(problem["severity"] != "error" for problem in doctor(third)), 120)
+
+
+def _count_members_down(operator: Operator) -> str:
+    """Return a script that keeps printing how many etcd members refuse connections."""
+    probes = [
+        f"timeout 2 bash -c '</dev/tcp/{host.address}/2379' 2>&-; [ $? = 1 ] && n=$((n+1))" for host in operator.hosts
+    ]
+    return f"while sleep 0.3; do n=0; {'; '.join(probes)}; echo $n; done"
 
 
 def test_restore_of_a_healthy_etcd_keeps_the_coordinator_state(operator: Operator) -> None:

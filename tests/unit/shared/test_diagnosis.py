@@ -59,6 +59,28 @@ def test_a_missing_holder_is_no_error_without_vip_or_during_operation() -> None:
     ]
 
 
+@pytest.mark.parametrize("unreachable", [False, True])
+def test_only_evidence_suggests_to_power_on_a_group_of_hosts(*, unreachable: bool) -> None:
+    """After a change of leader, all agents are disconnected, and the overview describes only a few of their hosts."""
+    names = ("cp1", "cp2", "cp3", "w1", "w2")
+    described = [msgspec.structs.replace(host(name), connected=False, unreachable=unreachable) for name in names[:3]]
+    group = Finding("AgentDisconnected", "", hosts=names)
+    problems = findings(msgspec.structs.replace(overview(*described, vip=False), groups=(group,)))
+    to_power_on = [fix.host for problem in problems for fix in problem.fixes if fix.kind == "power-on"]
+    assert to_power_on == (list(names) if unreachable else [])
+
+
+def test_a_full_etcd_explains_the_unhealthy_components_but_not_a_dead_member() -> None:
+    unhealthy_components = (Condition("etcd", False), Condition("kube-apiserver", False))
+    hosts = [host(name, conditions=unhealthy_components) for name in ("cp1", "cp2", "cp3")]
+    full = Finding("EtcdFull", "etcd is full", "", (fixes.kfctl("etcd", "defrag"),), ("cp1", "cp2"))
+    problems = findings(msgspec.structs.replace(overview(*hosts, vip=False), health=ClusterHealth((full,))))
+    assert {(problem.reason, problem.hosts) for problem in problems} == {
+        ("EtcdFull", ("cp1", "cp2")),
+        ("ComponentUnhealthy", ("cp3",)),
+    }
+
+
 def test_an_even_number_of_control_planes_is_a_warning() -> None:
     seen = overview(host("cp1"), host("cp2"), vip=False)
     assert summaries(seen) == ["warning : the cluster has 2 control-plane hosts"]

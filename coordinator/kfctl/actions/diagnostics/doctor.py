@@ -24,7 +24,7 @@ from kubefort.system.process import CommandFailed, run
 
 from kfctl.actions.diagnostics import local_causes
 from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
-from kfctl.actions.recovery import cluster_view, leaderless, moved_hosts
+from kfctl.actions.recovery import cluster_view, full_etcd, leaderless, moved_hosts
 from kfctl.api.client import connect
 from kfctl.cli.host_options import require_found
 from kfctl.local import damaged_files, expired_certificates, full_disks, probes
@@ -67,7 +67,10 @@ async def _examine_without_coordinator(error: KubefortError) -> list[Finding]:
     view = await cluster_view.gather(await probes.local_state())
     if new_addresses := moved_hosts.diagnose(view, await lost_address()):
         return [new_addresses]  # the fixes for its symptoms, such as a restore, would mislead
-    problems = leaderless.diagnose(view, error, await _why_not_leading())
+    problems = list(await full_etcd.diagnose(view))
+    if problems and all(member.full for member in view.etcd or ()):
+        return problems  # every member runs, so the alarm explains the missing leader and the unhealthy components
+    problems += leaderless.diagnose(view, error, await _why_not_leading())
     has_quorum = not any(finding.reason == findings.ETCD_QUORUM_LOST.id for finding in problems)
     problems += await _check_disks_or_components(has_quorum=has_quorum)
     problems += await _check_address()

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.settings.cluster import Cluster
+from kubefort.model.operations.etcd_operation import RAISE_QUOTA_PHASE
+from kubefort.model.settings import etcd_quota
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.core.checks.etcd_members import list_members
@@ -19,6 +20,7 @@ from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.util.disk_space import disk_full_error
+from kubefort_coordinator.features.etcd_repair import contents
 
 TIMEOUT_S = 600.0
 """Timeout for compacting or defragmenting one member: enough for several GiB on a slow disk."""
@@ -26,18 +28,7 @@ SLACK = 1.1
 SLACK_BYTES = 1 << 20
 """A database within this factor plus these bytes of its data size counts as defragmented."""
 
-DEFAULT_QUOTA_BYTES = 2 << 30
-MAX_REQUEST_BYTES = 1536 << 10
-"""etcd's default limit for one request. etcd raises the alarm as soon as a request would exceed the quota."""
-
-RESERVE_BYTES = 256 << 20
-"""Bytes to keep free next to a copy of the database. etcd exits if it cannot allocate a log file of 64 MB."""
-
 SPACE_FREED = "cleared the NOSPACE alarm: etcd accepts writes again"
-
-
-RESOURCES = ("events", "pods", "secrets", "configmaps", "leases", "replicasets", "jobs", "apiextensions.k8s.io")
-"""The prefixes under /registry that most often fill the database."""
 
 
 class RespondingMember(NamedTuple):
@@ -49,7 +40,7 @@ class RespondingMember(NamedTuple):
 
 @dataclass(frozen=True)
 class CompactEtcd(Phase):
-    """Discard the history of every key. If the database is full, report the most numerous resources."""
+    """Discard the history of every key. If the database is full, report the largest kinds."""
 
     name: ClassVar[str] = "compact-etcd"
     title: ClassVar[str] = "Compact the etcd revision history"
@@ -73,9 +64,18 @@ class DefragmentEtcd(Phase):
     exclusive: ClassVar[bool] = True
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        if _is_raising_quota(coordinator):  # a member may be about to stop, and the quorum needs the others then
+            return Wait("the etcd members to restart with a higher quota", 1.0)
         async with coordinator.etcd() as etcd:
             outcome = await defragment_next(etcd, coordinator.records, free_bytes(coordinator), self.defragmented)
         return DONE if outcome is None else outcome
+
+
+def _is_raising_quota(coordinator: Coordinator) -> bool:
+    for operation in coordinator.records.running():
+        if any(phase.name == RAISE_QUOTA_PHASE and phase.status == "running" for phase in operation.state.phases):
+            return True
+    return False
 
 
 def free_bytes(coordinator: Coordinator) -> dict[str, int]:
@@ -92,7 +92,7 @@ def free_bytes(coordinator: Coordinator) -> dict[str, int]:
 
 def require_space(verb: str, host: str, size: int, free: Mapping[str, int]) -> None:
     """Raise KubefortError if the host is known to lack the space for a database of `size` bytes."""
-    needed = size + RESERVE_BYTES
+    needed = size + etcd_quota.DISK_RESERVE_BYTES
     if host in free and free[host] < needed:
         shortage = f"{ETCD_DATA} has {free[host] >> 20} MiB free (requires {needed >> 20} MiB)"
         raise disk_full_error(ETCD_DATA, f"cannot {verb} the etcd member on {host}: {shortage}")
@@ -193,8 +193,7 @@ def _member_health(members: Sequence[EtcdClusterMember], responding: Sequence[Re
     """Return the members' health as `etcd_members.member_health` does, but ignore the NOSPACE alarm."""
     healthy_ids = set()
     for member, status in responding:
-        has_other_errors = any("NOSPACE" not in error for error in status.errors)
-        if status.leader and not has_other_errors:
+        if status.leader and not status.has_other_errors:
             healthy_ids.add(member.id)
     return [
         MemberHealth(
@@ -218,50 +217,42 @@ class ClearAlarm(Phase):
         return DONE
 
 
-async def clear_alarm(etcd: EtcdClient, records: Records) -> bool:
+async def clear_alarm(etcd: EtcdClient, records: Records, *, with_room: bool = False) -> bool:
     """Clear the NOSPACE alarm of every member, and return whether there was one.
 
     Raises KubefortError if a member that responds is still full, because the next write would raise the alarm again.
+    `with_room` also raises it if a member is so nearly full that the alarm would soon return.
     """
     alarmed_ids = await etcd.full_members()
     if not alarmed_ids:
         return False
-    await _require_below_quota(etcd, records)
+    await _require_below_quota(etcd, records, with_room=with_room)
     for member_id in alarmed_ids:
         await etcd.clear_full(member_id)
     return True
 
 
-async def _require_below_quota(etcd: EtcdClient, records: Records) -> None:
+async def _require_below_quota(etcd: EtcdClient, records: Records, *, with_room: bool) -> None:
     cluster = records.require_cluster().cluster
     members = await list_members(etcd, records)
     for member, status in await statuses(etcd, members):
         # While a new quota rolls out, a host has it before the cluster's settings do.
         host = records.host(member.name)
-        quota = quota_bytes(cluster_of(cluster, host) if host else cluster)
-        if quota is not None and status.db_size + MAX_REQUEST_BYTES >= quota:
+        quota = etcd_quota.quota_bytes(cluster_of(cluster, host) if host else cluster)
+        if quota is None:
+            continue
+        is_full = status.db_size + etcd_quota.MAX_REQUEST_BYTES >= quota
+        lacks_room = with_room and not etcd_quota.has_room(status.db_size, quota)
+        if is_full or lacks_room:
+            new_quota = etcd_quota.as_quantity(etcd_quota.suggested_quota(status.db_size, quota))
             raise KubefortError(
                 f"etcd is still full: the database on {member.name} uses {status.db_size >> 20} MiB "
                 f"of its {quota >> 20} MiB quota",
-                "delete the objects that you do not need, then run `kfctl etcd defrag`",
+                f"run `kfctl etcd defrag --quota {new_quota}`, then delete the objects that you do not need",
             )
 
 
-def quota_bytes(cluster: Cluster) -> int | None:
-    """Return the configured quota of etcd's database. Return None if it is disabled, or is not a decimal number."""
-    settings = cluster.component("etcd")
-    value = settings.flag("quota-backend-bytes") or settings.extra_envs.get("ETCD_QUOTA_BACKEND_BYTES")
-    if not value or value == "0":
-        return DEFAULT_QUOTA_BYTES
-    return int(value) if value.isdecimal() else None
-
-
 async def no_space_message(etcd: EtcdClient) -> str:
-    return f"the etcd database has reached its quota and rejects writes; it holds {await contents(etcd)}"
-
-
-async def contents(etcd: EtcdClient) -> str:
-    """Return the three most numerous resources, such as "120,000 events, 300 pods, 20 secrets"."""
-    counts = {name: await etcd.count(f"/registry/{name}/") for name in RESOURCES}
-    most_numerous = sorted(counts, key=lambda name: counts[name], reverse=True)[:3]
-    return ", ".join(f"{counts[name]:,} {name}" for name in most_numerous)
+    """Return the message of the event EtcdNoSpace. This reads a bounded part of the database."""
+    largest = contents.describe(await contents.largest_kinds(etcd))
+    return f"the etcd database has reached its quota and rejects writes; the largest kinds are {largest}"

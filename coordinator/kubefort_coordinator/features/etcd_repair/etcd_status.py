@@ -123,6 +123,7 @@ def _describe_member(
         db_size=status.db_size,
         raft_index=status.raft_index,
         problem=problem,
+        full=status.is_full,
     )
 
 

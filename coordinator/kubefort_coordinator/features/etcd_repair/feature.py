@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
@@ -13,7 +14,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.features.etcd_repair import decision, defragment, etcd_status, member_lists, rebuild
+from kubefort_coordinator.features.etcd_repair import decision, defragment, etcd_status, member_lists, rebuild, space
 
 
 async def _needs_rebuild(coordinator: Coordinator) -> Document | None:
@@ -34,5 +35,5 @@ class EtcdRepair(Feature):
         return {"GetEtcdStatus": status}
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
-        problems = await member_lists.check(coordinator)
-        return [problem for problem in problems if not problem.hosts or problem.host in hosts]
+        about_space, about_members = await asyncio.gather(space.check(coordinator), member_lists.check(coordinator))
+        return about_space + [problem for problem in about_members if not problem.hosts or problem.host in hosts]

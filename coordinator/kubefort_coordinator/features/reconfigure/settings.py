@@ -27,7 +27,14 @@ from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_settings
 from kubefort_coordinator.core.engine import concurrency
-from kubefort_coordinator.core.engine.operation import Admission, Lifecycle, OperationType, Preview, Replanning
+from kubefort_coordinator.core.engine.operation import (
+    Admission,
+    Lifecycle,
+    OperationType,
+    Preview,
+    Replanning,
+    Resumption,
+)
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases import objects, writes
@@ -52,6 +59,7 @@ from kubefort_coordinator.features.reconfigure.effects import (
     restarted_by,
     restarts_on_host,
 )
+from kubefort_coordinator.features.reconfigure.etcd_quota import RaiseQuota, raised_quota
 from kubefort_coordinator.features.reconfigure.host_settings import (
     CheckBgp,
     Reconfigure,
@@ -110,6 +118,11 @@ def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator,
     """Return the checks and changes that come before any host gets the new settings."""
     fields = arguments.fields
     planned: list[Phase] = []
+
+    # This is first, because every other phase needs an etcd that accepts writes.
+    recorded = coordinator.records.require_cluster().cluster
+    if quota := raised_quota(recorded, with_settings(recorded, arguments.components)):
+        planned.append(RaiseQuota(quota=quota))
 
     changes_to_hosts = [arguments.components, fields, arguments.kubelets, arguments.nodes, arguments.cert_sans]
     if any(changes_to_hosts) and _may_change_kubeadm_config(arguments):
@@ -401,5 +414,6 @@ OPERATION_TYPE: OperationType[ConfigureArguments] = OperationType(
     admission=Admission(resolve=resolve, check=check_settings),
     preview=Preview(warnings=warnings, live_warnings=live_warnings, consequences=consequences),
     lifecycle=Lifecycle(on_begin=begin, on_end=rollout.ended),
+    resumption=Resumption(repeated_phases=(RaiseQuota.name,)),  # etcd may have filled up since
     replanning=Replanning(replan=replan, follows_joins=True),
 )

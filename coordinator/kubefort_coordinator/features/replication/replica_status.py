@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 from kubefort.model.document import decode
@@ -30,4 +31,12 @@ def describe(
         sees_leader=sees_leader,
         taking_over=(directory / paths.FORCE_TAKEOVER.name).exists(),
         host=next((host.name for host in control_planes if host.address == own_address), ""),
+        etcd_free_mib=_etcd_free_mib(),
     )
+
+
+def _etcd_free_mib() -> int | None:
+    try:
+        return shutil.disk_usage(paths.ETCD_DATA).free >> 20
+    except OSError:
+        return None

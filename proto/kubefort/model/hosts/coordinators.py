@@ -54,6 +54,7 @@ class ReplicaStatus(Document, frozen=True):
         sees_leader: It serves, or it has just found another coordinator that does.
         taking_over: An operator has told it to continue as the only coordinator.
         host: The name of its host, if known. That host may answer at the recorded address of another one.
+        etcd_free_mib: The free space on the disk of its host's etcd member, or None if that is unknown.
     """
 
     control_planes: Annotated[dict[str, str], Limit(valid=is_address, expected="an IP address")]
@@ -62,6 +63,7 @@ class ReplicaStatus(Document, frozen=True):
     sees_leader: bool = False
     taking_over: bool = False
     host: str = ""
+    etcd_free_mib: int | None = None
 
 
 def load(path: Path) -> Coordinators | None:

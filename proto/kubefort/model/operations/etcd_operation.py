@@ -5,6 +5,7 @@ from __future__ import annotations
 from kubefort.model.document import Document
 
 JOIN_PHASE = "join-etcd"
+RAISE_QUOTA_PHASE = "raise-etcd-quota"
 STOP_PHASE = "stop-control-planes"
 """The first phase of a restore that stops something."""
 

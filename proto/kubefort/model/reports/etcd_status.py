@@ -13,6 +13,7 @@ class EtcdMember(Document, frozen=True):
         healthy: The member responds, has a leader, and reports no error or alarm. Otherwise, `problem` says why not.
         unknown: The member did not answer in time, and its host's agent has found no fault.
         db_size: The size of the database in bytes.
+        full: The member reports the alarm NOSPACE, its own or another member's.
     """
 
     name: str
@@ -25,6 +26,7 @@ class EtcdMember(Document, frozen=True):
     raft_index: int = 0
     problem: str = ""
     unknown: bool = False
+    full: bool = False
 
 
 class EtcdStatus(Document, frozen=True):

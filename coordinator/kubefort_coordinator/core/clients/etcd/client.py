@@ -35,6 +35,7 @@ _NOT_LEADER = "not leader"
 _NOT_FOUND = "member not found"
 _COMPACTED = "required revision has been compacted"
 _NOT_ENOUGH_STARTED = "not enough started members"
+_NO_SPACE = "NOSPACE"
 
 
 class NotInSync(KubefortError):
@@ -77,6 +78,16 @@ class MemberStatus:
     is_learner: bool
     errors: tuple[str, ...]
     db_in_use: int = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether any member has the alarm NOSPACE."""
+        return any(_NO_SPACE in error for error in self.errors)
+
+    @property
+    def has_other_errors(self) -> bool:
+        """Whether the member has an error besides the alarm NOSPACE."""
+        return any(_NO_SPACE not in error for error in self.errors)
 
 
 async def _do_nothing() -> None:
@@ -259,9 +270,17 @@ class EtcdClient:
 
     async def count(self, prefix: str) -> int:
         """Return the number of keys with this prefix."""
-        request = rpc_pb2.RangeRequest(key=prefix.encode(), range_end=_prefix_end(prefix), count_only=True)
-        response = await self._range(request)
+        return await self.count_range(prefix.encode(), _prefix_end(prefix))
+
+    async def count_range(self, first: bytes, end: bytes) -> int:
+        """Return the number of keys from `first` up to, but not including, `end`."""
+        response = await self._range(rpc_pb2.RangeRequest(key=first, range_end=end, count_only=True))
         return int(response.count)
+
+    async def page(self, first: bytes, end: bytes, *, limit: int, keys_only: bool = False) -> rpc_pb2.RangeResponse:
+        """Return the first keys of such a range, and the number of all its keys. The read may be slightly outdated."""
+        request = rpc_pb2.RangeRequest(key=first, range_end=end, limit=limit, keys_only=keys_only, serializable=True)
+        return await self._range(request)
 
     async def move_leader(self, endpoint: str, target_id: int) -> None:
         """Transfer leadership from the member at `endpoint` to a voting member. Does nothing if it is not leader."""

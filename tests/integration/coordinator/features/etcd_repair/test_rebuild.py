@@ -19,7 +19,9 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.hosts.spec import EtcdMembership, NodeSpec
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
+from kubefort.model.operations.operation import ConfigureArguments
 from kubefort.model.reports.crash_signatures import termination_log
+from kubefort.model.settings import etcd_quota
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.pki import identity
 from kubefort.system import paths
@@ -32,8 +34,8 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
+from kubefort_coordinator.features.etcd_repair import contents, defragment_phases, space
 from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
-from kubefort_coordinator.features.etcd_repair import defragment_phases
 from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication import full_etcd
 
@@ -58,10 +60,14 @@ class Agent:
         self.data, self.log = self.host.path(ETCD_DATA), directory / f"{name}.log"
         self.process: Process | None = None
         self.free_mib: int | None = None
+        self.quota: int | None = QUOTA
 
     async def obey(self) -> None:
         while True:
             spec = self.coordinator.publisher.spec(self.name)
+            if self.quota != etcd_quota.quota_bytes(spec.cluster):
+                self.quota = etcd_quota.quota_bytes(spec.cluster)
+                self.kill()
             if spec.etcd is None:
                 self.kill()
             elif self.process is None or not self.process.running:
@@ -79,7 +85,7 @@ class Agent:
         client, peer = (f"https://{spec.node.address}:{port}" for port in (2379, 2380))
         members = ",".join(f"{name}={url}" for name, url in membership.initial_cluster)
         argv = [str(etcd()), f"--name={self.name}", f"--data-dir={self.data}", "--election-timeout=3000"]
-        argv += [f"--quota-backend-bytes={QUOTA}"]
+        argv += [f"--quota-backend-bytes={self.quota}"]
         argv += [f"--initial-cluster={members}", f"--initial-cluster-state={membership.initial_cluster_state}"]
         argv += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
         argv += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
@@ -165,6 +171,22 @@ class Hosts:
             with pytest.raises(KubefortError, match="database space exceeded"):
                 await eventually(write, but=Unavailable)
 
+    async def fill_with_objects(self) -> None:
+        """Create custom resources until etcd is full, so that no defragmentation can help."""
+        async with self.coordinator.etcd() as client:
+
+            async def write() -> None:
+                for number in range(200):
+                    await client.put(f"/registry/example.com/widgets/default/{number:03}", VALUE * 200)
+
+            with pytest.raises(KubefortError, match="database space exceeded"):
+                await eventually(write, but=Unavailable)
+
+    def raise_quota(self) -> str:
+        """Begin to double the quota, and return the ID of the operation."""
+        settings = etcd_quota.with_quota(ComponentSettings(), 2 * QUOTA)
+        return self.runner.begin("configure", ConfigureArguments(components={"etcd": settings})).id
+
     async def ended(self, status: str) -> None:
         assert [state.status for state in self.runner.states()] == [status], self.runner.states()
 
@@ -239,7 +261,7 @@ async def test_full_database_is_defragmented_and_accepts_writes_again(hosts: Hos
         for before in full:
             assert (await client.status(before.endpoint)).db_size < before.db_size / 4
     events = {event.reason: event.message for _, event in hosts.coordinator.records.events()}
-    assert "1 events, 0 pods" in events["EtcdNoSpace"]
+    assert "the largest kinds are events (0.5 MiB in 1 key)" in events["EtcdNoSpace"]
     assert "EtcdSpaceFreed" in events
 
 
@@ -329,3 +351,110 @@ async def test_without_a_leader_each_coordinator_defragments_its_own_member_and_
         with socket.create_server((addresses[1], 0)) as follower:  # the third coordinator is down
             monkeypatch.setattr(paths, "METRICS_PORT", follower.getsockname()[1])
             assert [await turn(each) for each in addresses[:2]] == [True, False]
+
+
+@pytest.mark.timeout(400)
+async def test_a_higher_quota_leads_out_of_an_etcd_that_is_full_of_objects(hosts: Hosts) -> None:
+    coordinator = hosts.coordinator
+    await hosts.fill_with_objects()
+    (finding,) = await space.check(coordinator)
+    assert finding.detail.startswith("the largest kinds are example.com/widgets (")
+    assert [fix.arguments for fix in finding.fixes] == [("kfctl", "etcd", "defrag", "--quota", "32Mi")]
+
+    hosts.agents["cp3"].free_mib = 100
+
+    async def reported() -> None:
+        assert defragment_phases.free_bytes(coordinator) == {"cp3": (hosts.agents["cp3"].free_mib or 0) << 20}
+
+    async def first_phase_is(id: str, status: str) -> None:
+        assert hosts.runner.state(id).phases[0].status == status, hosts.runner.state(id)
+
+    await eventually(reported)
+    id = hosts.raise_quota()
+    await eventually(partial(first_phase_is, id, "failed"), seconds=120)
+    assert [agent.quota for agent in hosts.agents.values()] == [QUOTA] * 3
+
+    # While one member hangs, no other may stop.
+    hosts.agents["cp3"].free_mib = 1000
+    await eventually(reported)
+    hung = hosts.agents["cp2"].process
+    assert hung is not None
+    os.kill(hung.pid, signal.SIGSTOP)
+    assert hosts.raise_quota() == id
+
+    async def waits_for_cp2() -> None:
+        assert "cp2" in hosts.runner.state(id).phases[0].waiting_for
+
+    await eventually(waits_for_cp2, seconds=120)
+    assert [agent.quota for agent in hosts.agents.values()] == [QUOTA] * 3
+    os.kill(hung.pid, signal.SIGCONT)
+
+    await eventually(partial(first_phase_is, id, "done"), seconds=240)
+    assert [agent.quota for agent in hosts.agents.values()] == [2 * QUOTA] * 3
+    async with coordinator.etcd() as client:
+        await client.put("/registry/events/b", VALUE * 500)
+        assert await client.full_members() == ()
+    assert await space.check(coordinator) == []
+
+
+@pytest.mark.timeout(400)
+async def test_without_a_leader_the_alarm_stays_unless_there_is_room(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hosts.tasks[1].cancel()  # the scheduler
+    await hosts.fill_with_objects()
+    monkeypatch.setattr(paths, "ETCD_DATA", hosts.agents["cp1"].data)
+    records = hosts.coordinator.records
+    config: Any = SimpleNamespace(address=records.require_host("cp1").address, addresses=())
+    async with hosts.coordinator.etcd() as client:
+        for endpoint in client.endpoints:
+            await client.defragment(endpoint, 60)
+        size = max([(await client.status(endpoint)).db_size for endpoint in client.endpoints])
+        # With this quota a request would fit, but little more. The agents get no new spec.
+        settings = etcd_quota.with_quota(ComponentSettings(), size + (2 << 20))
+        records.put_cluster(ClusterRecord(Cluster("v1.36.2", components={"etcd": settings}), "cp1", bootstrapped=True))
+        with pytest.raises(KubefortError, match="etcd is still full"):
+            await full_etcd._free_space(client, records, config, set())
+        assert await client.full_members()
+
+
+async def test_kinds_are_measured_by_bytes_whatever_their_keys_are_called(
+    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = {f"/registry/events/default/{number}": 100 for number in range(60)}
+    values |= {f"/registry/configmaps/a/{number}": 10 for number in range(40)}
+    values |= {f"/registry/configmaps/z/{number:02}": 50_000 for number in range(40)}
+    values |= {
+        "/registry/example.com/widgets/one": 900_000,
+        "/registry/example.com/widgets.x/one": 1,
+        "/registry/minions/cp1": 70_000,
+        "/kubefort/1/log/1/0": 500_000,
+        "/registry/\x1b[2J`reboot`/x": 30_000,
+        "/registry/flat": 1,
+        "compact_rev_key": 1,
+    }
+    async with hosts.coordinator.etcd() as client:
+        hosts.tasks[1].cancel()  # the scheduler, which writes a key of its own
+        await eventually(partial(client.delete_prefix, "/kubefort"), but=Unavailable)
+        for key, size in values.items():
+            await eventually(partial(client.put, key, b"x" * size), but=Unavailable)
+        kinds = await contents.largest_kinds(client)
+        assert [(kind.name, kind.keys, kind.is_estimate) for kind in kinds] == [
+            ("configmaps", 80, False),
+            ("example.com/widgets", 1, False),
+            (contents.OWN_STATE, 1, False),
+            ("nodes", 1, False),
+            (contents.OTHER_KEYS, 4, False),
+            ("events", 60, False),
+        ]
+        assert sum(kind.size for kind in kinds) == sum(len(key) + size for key, size in values.items())
+
+        # The first namespace is not typical, and the budget ends within the second one.
+        monkeypatch.setattr(contents, "READ_BYTES", 2_000_000)
+        estimate = (await contents.largest_kinds(client))[0]
+        assert (estimate.name, estimate.keys, estimate.is_estimate) == ("configmaps", 80, True)
+        assert estimate.size == pytest.approx(kinds[0].size, rel=0.01)
+
+        monkeypatch.setattr(contents, "READ_BYTES", 1 << 30)
+        monkeypatch.setattr(contents, "MAX_KINDS", 2)
+        assert sum(kind.keys for kind in await contents.largest_kinds(client)) == len(values)

@@ -9,6 +9,7 @@ import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.settings import etcd_quota
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient, EtcdClusterMember, MemberStatus
 from kubefort_coordinator.core.context import Coordinator
@@ -167,4 +168,4 @@ async def test_without_a_leader_the_last_coordinator_is_the_one_to_finish(
     ],
 )
 def test_quota(settings: ComponentSettings, quota: int | None) -> None:
-    assert defragment_phases.quota_bytes(Cluster("v1.36.2", components={"etcd": settings})) == quota
+    assert etcd_quota.quota_bytes(Cluster("v1.36.2", components={"etcd": settings})) == quota
