@@ -50,6 +50,7 @@ from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.core.resources.kubectl import KubectlConfig
 from kubefort_agent.core.resources.kubelet_settings import KubeletSettings
 from kubefort_agent.core.resources.label import labelled
+from kubefort_agent.core.resources.limits_at_boot import LimitsAtBoot
 from kubefort_agent.core.resources.masquerade import Masquerade
 from kubefort_agent.core.resources.module import Module
 from kubefort_agent.core.resources.package_version import PackageVersion
@@ -176,6 +177,7 @@ def _prepared_stage(context: Context, versions: Sequence[Context]) -> Iterator[R
     yield from sysctls(spec)
     yield from host_files.resources(context)
     yield from LIMITS  # after the files, which may set them
+    yield LimitsAtBoot(LIMITS)
     yield Firewall(for_host(spec))
     yield from network_managers()
     yield from disks.guards(spec)

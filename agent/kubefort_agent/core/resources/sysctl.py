@@ -73,7 +73,7 @@ class Sysctl(Resource):
 class KernelLimit(Resource):
     """A limit that is raised to `minimum`, unless the host's owner sets it or, as in a container, the host cannot.
 
-    It is neither written to a file nor undone, because both could lower it. The agent raises it again after each boot.
+    It is neither written to /etc/sysctl.d nor undone, because both could lower it. See `LimitsAtBoot` for later boots.
 
     Attributes:
         below: A parameter that must stay larger. If the owner sets that, this one is left alone too.
@@ -97,11 +97,12 @@ class KernelLimit(Resource):
         is_too_low = current is not None and current.isdecimal() and int(current) < self.minimum
         if not is_too_low or self._refused_key in host.check_cache:
             return ()
-        if self._is_set_by_owner(host) or not os.access(kernel.sysctl_path(self.name, host.root), os.W_OK):
+        if self.is_set_by_owner(host) or not os.access(kernel.sysctl_path(self.name, host.root), os.W_OK):
             return ()
         return (f"sysctl {self.name}: is {current}, expected at least {self.minimum}",)
 
-    def _is_set_by_owner(self, host: Host) -> bool:
+    def is_set_by_owner(self, host: Host) -> bool:
+        """Return whether the host's owner has chosen a value for this limit, or for the parameter `below`."""
         if overrides.sets_sysctl(host.root, self.name):
             return True
         return self.below is not None and overrides.sets_sysctl(host.root, self.below)

@@ -94,7 +94,7 @@ class RuntimeOnly(Wanted):
 @pytest.fixture
 def life(host: Host) -> Life:
     host.source = Downloads(host)
-    for directory in ("opt", "run", "usr/local/bin", "etc/systemd/system"):
+    for directory in ("opt", "run", "usr/local/bin", "etc/systemd/system/multi-user.target.wants"):
         host.path(directory).mkdir(parents=True)
     return Life(host, RuntimeOnly())
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import shlex
+import subprocess
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
 from kubefort_agent import desired
+from kubefort_agent.core.resources.limits_at_boot import UNIT, LimitsAtBoot
 from kubefort_agent.core.resources.sysctl import KernelLimit
 from kubefort_agent.system import Host, kernel
 from kubefort_agent.system.facts import HostFacts
@@ -24,6 +27,30 @@ async def converge(host: Host) -> None:
             assert (await each.diff(host), await each.undo(host)) == ((), ())
 
 
+def limits_at_boot() -> LimitsAtBoot:
+    resources = desired.resources(make_spec(), HostFacts(containerd_version="1.7.24"))
+    (resource,) = (resource for resource in resources if isinstance(resource, LimitsAtBoot))
+    return resource
+
+
+def run_unit(host: Host) -> None:
+    """Run the commands of the enabled unit as systemd would, but on the files below the test's root."""
+    target = host.path(f"/etc/systemd/system/multi-user.target.wants/{UNIT}").readlink()
+    for line in host.path(target).read_text().splitlines():
+        if line.startswith("ExecStart="):
+            command = line.removeprefix("ExecStart=").removeprefix("-").replace("$$", "$")
+            arguments = shlex.split(command.replace("/proc/sys/", f"{host.root}/proc/sys/"))
+            subprocess.run(arguments, check=True, env={"PATH": "/usr/bin:/bin"})
+
+
+async def boot_without_the_agent(host: Host) -> None:
+    resource = limits_at_boot()
+    await resource.apply(host)
+    assert await resource.diff(host) == ()
+    run_unit(host)
+
+
+@pytest.mark.parametrize("raise_limits", [converge, boot_without_the_agent])
 @pytest.mark.parametrize(
     ("before", "path", "text", "after"),
     [
@@ -41,11 +68,18 @@ async def converge(host: Host) -> None:
     ],
 )
 async def test_limit(
-    host: Host, place: Callable[[str, str], Path], before: str, path: str, text: str, after: str
+    host: Host,
+    place: Callable[[str, str], Path],
+    raise_limits: Callable[[Host], Awaitable[None]],
+    *,
+    before: str,
+    path: str,
+    text: str,
+    after: str,
 ) -> None:
     place(FILE, before)
     place(path, text)
-    await converge(host)
+    await raise_limits(host)
     assert kernel.read_sysctl(NAME, host.root) == after
 
 
@@ -74,3 +108,27 @@ async def test_limit_that_cannot_be_written_holds_nothing_back(
     await converge(host)
     await converge(host)
     assert events == ["LimitNotRaised"]
+
+
+async def test_the_unit_follows_a_value_that_the_owner_sets_later(
+    host: Host, place: Callable[[str, str], Path]
+) -> None:
+    resource = limits_at_boot()
+    await resource.apply(host)
+    place("/etc/sysctl.d/50-own.conf", "fs.* = 256\nvm.* = 256\nnet.* = 256")
+    assert await resource.diff(host)
+    await resource.apply(host)
+    place(FILE, "256")
+    run_unit(host)
+    assert kernel.read_sysctl(NAME, host.root) == "256"
+    assert "ExecStart=" in host.path(f"/etc/systemd/system/{UNIT}").read_text()
+
+
+async def test_a_reset_removes_the_unit(host: Host) -> None:
+    resource = limits_at_boot()
+    steps = await resource.undo(host)
+    await resource.apply(host)
+    assert len(list(host.root.rglob("*.service"))) == 2
+    for step in steps:
+        await step.run(host)
+    assert list(host.root.rglob("*.service")) == []
