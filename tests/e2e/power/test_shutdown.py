@@ -1,16 +1,19 @@
-"""Planned power loss on two hosts: `kfctl shutdown` with storage and from NUT, its deadline, and `poweroff`."""
+"""Planned power loss on two hosts: `kfctl shutdown` with storage and from NUT, its deadline, `poweroff` and reboots."""
 
 from __future__ import annotations
 
 import json
 import re
 import textwrap
+import time
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.lab import Host, Lab, bundle, debian, each
+from tests.lab import Host, Lab, LabError, bundle, debian, each
 from tests.lab.artifacts import CURRENT
+from tests.lab.shell import until
 from tests.support.cluster import blackout
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.operator import Operator
@@ -21,6 +24,9 @@ pytestmark = pytest.mark.timeout(900)
 PAGE = (REPOSITORY / "docs/tasks/shutdown.md").read_text()
 LOG = "/var/lib/stops/log"
 COUNTDOWN = "/run/kubefort/shutdown.json"
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
+LIMITS_UNIT = "kubefort-kernel-limits.service"
+LIMIT_STAND_IN = "/etc/aio-max-nr"
 NOTE = 'echo "$(date +%s) {}" >>/stops/log'
 IDLE = "while :; do sleep 1 & wait; done"
 # On the worker, this takes longer than the 20 s that the kubelet's graceful node shutdown allows.
@@ -255,4 +261,114 @@ def test_pods_that_a_poweroff_ended_leave_the_cluster_healthy(operator: Operator
     power_on(operator)
     blackout.heartbeats(operator)
     wait_ready(operator, "web", 1)
+    operator.retry("the cluster is healthy", lambda: is_healthy(operator), 180)
+
+
+def proxy_runs_after(operator: Operator, host: Host, booted: float) -> float:
+    """Wait until a kube-proxy of this boot has synced its rules, and return the seconds since `booted` (monotonic)."""
+    health = ("curl", "--fail", "--silent", "--max-time", "2", "http://127.0.0.1:10256/healthz")
+
+    def has_synced() -> bool:
+        # kube-proxy also calls itself healthy before its first sync, and then reports the year 1.
+        return not json.loads(host.run(*health))["lastUpdated"].startswith("0001")
+
+    operator.retry(f"kube-proxy runs on {host.name}", has_synced, 150)
+    return time.monotonic() - booted
+
+
+def reboot_gracefully(host: Host) -> float:
+    """Reboot through logind, assert that the kubelet stopped the pods, and return when the new boot was first seen."""
+    old_boot = host.read(BOOT_ID)
+    host.run("sh", "-c", f": >{LOG}")
+    host.run("systemd-run", "--on-active=1", "--timer-property=AccuracySec=1s", "systemctl", "reboot")
+
+    def has_booted() -> bool:
+        try:
+            # Until the lab has given the host a boot ID of its own, the file has the machine's.
+            return host.read(BOOT_ID) not in (old_boot, Path(BOOT_ID).read_text())
+        except LabError:
+            return False
+
+    until(f"{host.name} boots", has_booted, 150, 0.2)
+    booted = time.monotonic()
+    # Only the kubelet runs preStop hooks, and it does so only if it has delayed the shutdown.
+    assert "hook" in stops(host)
+    return booted
+
+
+def unit_time(host: Host, unit: str, event: str) -> int:
+    """Return the monotonic time of an event of a unit in microseconds, or 0 if it has not happened."""
+    return int(host.run("systemctl", "show", "--value", f"--property={event}TimestampMonotonic", unit))
+
+
+def lower_limit(host: Host) -> None:
+    """Give the unit an ordinary file with a low value in place of a limit. Container hosts share the real ones."""
+    bind = f"[Service]\nBindPaths={LIMIT_STAND_IN}:/proc/sys/fs/aio-max-nr\n"
+    host.write(f"/etc/systemd/system/{LIMITS_UNIT}.d/stand-in.conf", bind)
+    host.write(LIMIT_STAND_IN, "65536\n")
+    host.run("sync")
+
+
+def assert_limits_came_first(host: Host) -> None:
+    """Assert that this boot raised the stand-in for a limit, and did so before the services that run pods started."""
+    raised = unit_time(host, LIMITS_UNIT, "ActiveEnter")
+    assert raised > 0, host.run("systemctl", "status", LIMITS_UNIT, check=False)
+    assert unit_time(host, "systemd-sysctl.service", "InactiveExit") < raised
+    for unit in ("containerd.service", "kubelet.service", "kubefort-agent.service"):
+        assert raised <= unit_time(host, unit, "InactiveExit"), unit
+    assert host.read(LIMIT_STAND_IN) == "1048576\n"
+
+
+def deploy_on_worker(operator: Operator) -> None:
+    """Deploy a Job, and a DaemonSet that the kubelet rejects during a shutdown, because its pod stops first."""
+    on_worker = {"nodeSelector": {"kubernetes.io/hostname": "w1"}, "tolerations": [{"operator": "Exists"}]}
+    pod = {"containers": [container("main", "true")], **on_worker}
+    job = workload("Job", "job", pod | {"restartPolicy": "Never"})
+    job["spec"]["backoffLimit"] = 0
+    job["spec"]["template"]["metadata"]["labels"]["controller-revision-hash"] = "like-a-daemon-set"
+    deploy(operator, job, workload("DaemonSet", "quick", pod))
+    wait_ready(operator, "job", 1)
+    wait_ready(operator, "quick", 1)
+
+
+def test_five_reboots_in_a_row_are_like_the_first(operator: Operator) -> None:
+    """The sixth reboot is that of the only control-plane host, which also runs the coordinator."""
+    cp, worker = operator.hosts
+    deploy_on_worker(operator)
+    seconds = []
+    for host in [worker] * 5 + [cp]:
+        lower_limit(host)
+        booted = reboot_gracefully(host)
+        seconds.append(round(proxy_runs_after(operator, host, booted), 1))
+        assert_limits_came_first(host)
+        blackout.heartbeats(operator)
+        for app, count in (("quick", 1), ("app", 2), ("storage", 2)):
+            wait_ready(operator, app, count)
+        all_ready_s = time.monotonic() - booted
+        print(f"{host.name}: kube-proxy after {seconds[-1]} s, all DaemonSets after {all_ready_s:.1f} s")
+        assert all_ready_s < 90
+
+    events = operator.kfctl("events")
+    print(operator.kubectl("get", "events", "--all-namespaces", "--field-selector=reason=FailedDaemonPod"))
+    assert max(seconds[:5]) <= 30, seconds
+    # The control plane starts first, and a new pod needs the leases of the controller manager and the scheduler.
+    assert seconds[5] <= 60, seconds
+    assert "DaemonPodsDeleted" in events
+    (job_pod,) = pods(operator, "job").values()
+    assert (job_pod["status"]["phase"], job_pod["status"]["reason"]) == ("Failed", "Terminated")
+    operator.retry("the cluster is healthy", lambda: is_healthy(operator), 180)
+
+
+def test_a_boot_after_a_power_cut_with_a_broken_agent_is_like_the_first(operator: Operator) -> None:
+    worker = operator.hosts[1]
+    worker.run("chmod", "a-x", "/usr/sbin/kubefort-agent")
+    lower_limit(worker)
+    worker.cut_power()
+    operator.lab.heal()
+    operator.lab.restore_power(wait=False)
+    seconds = proxy_runs_after(operator, worker, booted=time.monotonic())
+    print(f"{worker.name}: kube-proxy after {seconds:.1f} s")
+    assert_limits_came_first(worker)
+    assert seconds <= 30
+    worker.run("chmod", "a+x", "/usr/sbin/kubefort-agent")
     operator.retry("the cluster is healthy", lambda: is_healthy(operator), 180)

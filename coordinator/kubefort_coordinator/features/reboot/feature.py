@@ -1,12 +1,13 @@
-"""What rolling reboots add to the core."""
+"""What reboots add to the core."""
 
 from __future__ import annotations
 
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.features.reboot import operation
+from kubefort_coordinator.features.reboot import daemon_pods, operation
 from kubefort_coordinator.features.reboot.schedule import due
 
 
 class Reboots(Feature):
     operations = (operation.OPERATION_TYPE,)
     schedule = {operation.OPERATION_TYPE.name: due}
+    controllers = (daemon_pods.DaemonPodsAfterBoot,)
