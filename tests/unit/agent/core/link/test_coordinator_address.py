@@ -48,3 +48,9 @@ def test_only_a_coordinators_host_that_lost_its_address_uses_loopback(
     host.path(paths.COORDINATOR).mkdir(parents=True)
     assert coordinator_address.configured(host, moved) == ("127.0.0.1:7444",)
     assert coordinator_address.configured(host, spec(1, "10.0.0.1")) == ()
+
+
+def test_only_a_lost_own_address_may_be_the_coordinators_now(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(facts, "addresses", lambda: ("10.0.0.9",))
+    assert coordinator_address.former_own(spec(1, "10.0.0.1", own="10.0.0.8")) == ("10.0.0.8:7444",)
+    assert coordinator_address.former_own(spec(1, "10.0.0.1", own="10.0.0.9")) == ()
