@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from kubefort.errors import Unavailable
 from kubefort.model.document import Object
 from kubefort.system import log
 
@@ -51,11 +52,17 @@ class EndedPod(NamedTuple):
 
 @dataclass
 class _SeenBoot:
-    """A host's latest boot. `seen_at` is when this coordinator learned of it, in monotonic seconds."""
+    """A host's latest boot.
+
+    Attributes:
+        seen_at: When this coordinator learned of it, in monotonic seconds.
+        refused_uids: The host's pods whose deletion a policy has forbidden. They are left to the DaemonSet controller.
+    """
 
     boot_id: str
     seen_at: float
     is_handled: bool = False
+    refused_uids: set[str] = field(default_factory=set)
 
 
 def blocks_its_replacement(pod: Object) -> bool:
@@ -79,27 +86,6 @@ def _is_termination_by_kubelet(condition: Object) -> bool:
     return is_disrupted and condition.get("reason") == "TerminationByKubelet"
 
 
-async def _list_ended_pods(api: KubernetesClient, hosts: Collection[str]) -> list[EndedPod]:
-    """Return at most MAX_DELETIONS_PER_CHECK of the pods that block their replacements on these hosts.
-
-    Those of kube-system come first, so that no number of other pods delays kube-proxy or the pod network.
-    """
-    fields = "status.phase=Failed"
-    if len(hosts) == 1:
-        (only_host,) = hosts
-        fields += f",spec.nodeName={only_host}"
-    ended: list[EndedPod] = []
-    async for page in api.pages("Pod", labels=_DAEMON_SET_LABEL, fields=fields):
-        for pod in page:
-            host = pod["spec"].get("nodeName")
-            if host in hosts and blocks_its_replacement(pod):
-                metadata = pod["metadata"]
-                ended.append(EndedPod(host, metadata["namespace"], metadata["name"], metadata["uid"]))
-        ended.sort(key=lambda pod: pod.namespace != "kube-system")
-        del ended[MAX_DELETIONS_PER_CHECK:]
-    return ended
-
-
 class DaemonPodsAfterBoot(Controller):
     """Delete the pods that block their replacements, once for each boot of a host.
 
@@ -113,6 +99,7 @@ class DaemonPodsAfterBoot(Controller):
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
         self._boots: dict[str, _SeenBoot] = {}
+        self._failing_namespaces: set[str] = set()  # where a deletion has failed, for as long as any host is due
 
     async def check(self) -> None:
         record = self._coordinator.records.cluster()
@@ -122,10 +109,11 @@ class DaemonPodsAfterBoot(Controller):
         self.interval_s = MIN_INTERVAL_S + len(self._boots) / HOSTS_PER_EXTRA_SECOND
         hosts = {host for host in self._boots if self._is_due(host)}
         if not hosts:
+            self._failing_namespaces.clear()
             return
 
         api = self._coordinator.kubernetes()
-        pods = await _list_ended_pods(api, hosts)
+        pods = await self._list_ended_pods(api, hosts)
         hosts_to_retry = await self._delete(api, pods)
         may_have_more_pods = len(pods) == MAX_DELETIONS_PER_CHECK
         if not may_have_more_pods:
@@ -153,6 +141,34 @@ class DaemonPodsAfterBoot(Controller):
             return False
         return not self._coordinator.hosts.is_paused(host)
 
+    async def _list_ended_pods(self, api: KubernetesClient, hosts: Collection[str]) -> list[EndedPod]:
+        """Return the first MAX_DELETIONS_PER_CHECK of the pods that block their replacements on these hosts."""
+        fields = "status.phase=Failed"
+        if len(hosts) == 1:
+            (only_host,) = hosts
+            fields += f",spec.nodeName={only_host}"
+        ended: list[EndedPod] = []
+        async for page in api.pages("Pod", labels=_DAEMON_SET_LABEL, fields=fields):
+            for pod in page:
+                host = pod["spec"].get("nodeName")
+                if host not in hosts or not blocks_its_replacement(pod):
+                    continue
+                metadata = pod["metadata"]
+                if metadata["uid"] not in self._boots[host].refused_uids:
+                    ended.append(EndedPod(host, metadata["namespace"], metadata["name"], metadata["uid"]))
+            ended.sort(key=self._position)
+            del ended[MAX_DELETIONS_PER_CHECK:]
+        return ended
+
+    def _position(self, pod: EndedPod) -> int:
+        """Return a pod's place in the order of deletion, lowest first."""
+        if pod.namespace == "kube-system":  # no number of other pods delays kube-proxy
+            return 0
+        # A webhook that fails may be waiting for the pod network, whose pods are often in a namespace of their own.
+        if pod.namespace in self._failing_namespaces:
+            return 2
+        return 1
+
     async def _delete(self, api: KubernetesClient, pods: list[EndedPod]) -> set[str]:
         """Delete pods, and return the hosts on which another attempt may delete more. Raises Unavailable."""
         deleted_by_host: Counter[str] = Counter()
@@ -164,8 +180,12 @@ class DaemonPodsAfterBoot(Controller):
                 await api.delete_exactly("Pod", pod.name, pod.namespace, "v1", pod.uid)
             except WebhookFailed:
                 blocked_namespaces.add(pod.namespace)
+                self._failing_namespaces.add(pod.namespace)
+            except Unavailable:  # the API server is down, or a webhook outlasts the request
+                self._failing_namespaces.add(pod.namespace)
+                raise
             except ApiError as error:
-                # A policy forbids it, so the pod is left to the DaemonSet controller.
+                self._boots[pod.host].refused_uids.add(pod.uid)
                 LOG.warning("cannot delete an ended pod", namespace=pod.namespace, pod=pod.name, error=error.message)
             else:
                 deleted_by_host[pod.host] += 1

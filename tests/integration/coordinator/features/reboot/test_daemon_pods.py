@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -182,3 +183,29 @@ async def test_a_dead_webhook_is_tried_again_for_a_limited_time(
     monkeypatch.setattr(daemon_pods, "GIVE_UP_AFTER_S", -1.0)
     await cluster.controller.check()
     assert cluster.attempts == ["hooked", "ended", "hooked"]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [ApiError(403, "Forbidden", "a policy denies it"), WebhookFailed("cannot call the webhook"), Unavailable("slow")],
+)
+async def test_many_pods_that_cannot_be_deleted_do_not_hold_up_the_pod_network(
+    cluster: Cluster, error: KubefortError
+) -> None:
+    cluster.pods = [make_pod(f"tenant-{number}", "bank") for number in range(daemon_pods.MAX_DELETIONS_PER_CHECK)]
+    cluster.pods.append(make_pod("flannel", "kube-flannel"))
+    cluster.errors = {"bank": error}
+    cluster.boot("second")
+    for _ in range(2):
+        with contextlib.suppress(Unavailable):
+            await cluster.controller.check()
+    assert "flannel" not in cluster.names()
+
+
+async def test_many_refused_pods_are_each_tried_once(cluster: Cluster) -> None:
+    cluster.pods = [make_pod(f"tenant-{number}", "bank") for number in range(daemon_pods.MAX_DELETIONS_PER_CHECK + 1)]
+    cluster.errors = {"bank": ApiError(403, "Forbidden", "a policy denies it")}
+    cluster.boot("second")
+    for _ in range(3):
+        await cluster.controller.check()
+    assert cluster.attempts == cluster.names()
