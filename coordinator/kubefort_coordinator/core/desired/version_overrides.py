@@ -40,7 +40,7 @@ def source(bundles: Bundles, version: str, overrides: Mapping[str, str], compone
     if component == "etcd":
         return max(version, override, key=lambda bundle: etcd_sort_key(bundles.get(bundle).etcd_version))
     if component == "containerd":
-        return max(version, override, key=lambda bundle: _runtime_sort_key(bundles.artifacts(bundle)))
+        return max(version, override, key=lambda bundle: runtime_sort_key(bundles.artifacts(bundle)))
     if minor_of(override) != minor_of(version):  # a kubelet can only be a newer patch release
         return version
     return max(version, override, key=lambda bundle: sort_key(parse(bundle)))
@@ -59,7 +59,8 @@ def without_stale(bundles: Bundles, versions: Collection[str], overrides: Mappin
     return applying
 
 
-def _runtime_sort_key(bundle_artifacts: tuple[Artifact, ...]) -> list[tuple[int, ...]]:
+def runtime_sort_key(bundle_artifacts: tuple[Artifact, ...]) -> list[tuple[int, ...]]:
+    """Order bundles by their containerd, and then by their runc. A part that a bundle lacks is ()."""
     return [runtimes.numbers(runtimes.version_of(part, bundle_artifacts)) for part in runtimes.BINARIES]
 
 

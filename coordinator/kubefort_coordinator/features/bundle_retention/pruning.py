@@ -17,6 +17,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.features.addons.records import ADDON_TABLE
 from kubefort_coordinator.features.backups import backup_coverage
 from kubefort_coordinator.features.bundle_retention import rules
 
@@ -112,6 +113,7 @@ def _kept(
         of_operations=frozenset(_bundles_of_open_operations(records)),
         of_backup=frozenset(of_backup),
         just_added=frozenset(just_added),
+        has_helm_releases=any(addon.release is not None for addon in ADDON_TABLE.all(records)),
     )
     return rules.kept(users, stored)
 
@@ -121,11 +123,11 @@ def _bundles_of_open_operations(records: Records) -> set[str]:
     operations = records.operations()
     bundles = set()
     for operation in operations:
-        version = operation.arguments.get("version")
-        if operation.state.status == "succeeded" or not operation.state.kind.startswith("upgrade"):
+        is_upgrade = operation.state.kind.startswith("upgrade")
+        if not is_upgrade or operation.state.status == "succeeded":
             continue
+        version = str(operation.arguments.get("version"))
         # The version of a component's upgrade can also be that of a containerd package.
-        is_bundle = isinstance(version, str) and versions.is_version(version)
-        if is_bundle and not journal.superseded_by(operation, operations):
-            bundles.add(f"v{str(version).removeprefix('v')}")
+        if versions.is_version(version) and not journal.superseded_by(operation, operations):
+            bundles.add(f"v{version.removeprefix('v')}")  # the operator may have left out the "v"
     return bundles

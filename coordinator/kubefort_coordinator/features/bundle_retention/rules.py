@@ -10,13 +10,12 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from kubefort.kubeadm.upgrades import sort_key
-from kubefort.model.releases import runtimes
 from kubefort.model.releases.bundle import Manifest
 from kubefort.model.settings.addons import HELM
 from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.desired.render import version_of
-from kubefort_coordinator.core.desired.version_overrides import etcd_sort_key
+from kubefort_coordinator.core.desired.version_overrides import etcd_sort_key, runtime_sort_key
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 Reason = Literal["running", "upgrade", "rollback", "host", "component", "operation", "backup", "newer", "helm", "added"]
@@ -31,6 +30,7 @@ class BundleUsers:
         of_operations: The bundles that operations name which are queued, run, or can be resumed.
         of_backup: The bundles that a restore of the newest backup asks for.
         just_added: The bundles that an operator has just added, and may be about to use.
+        has_helm_releases: Whether a chart is installed. Its removal needs helm when cluster.yaml no longer lists it.
     """
 
     record: ClusterRecord
@@ -38,6 +38,7 @@ class BundleUsers:
     of_operations: frozenset[str] = field(default_factory=frozenset)
     of_backup: frozenset[str] = field(default_factory=frozenset)
     just_added: frozenset[str] = field(default_factory=frozenset)
+    has_helm_releases: bool = False
 
 
 def kept(users: BundleUsers, stored: Mapping[str, Manifest]) -> dict[str, list[Reason]]:
@@ -71,7 +72,7 @@ def _uses(users: BundleUsers, stored: Mapping[str, Manifest]) -> Iterator[tuple[
         yield version, "backup"
     for version in _newer_bundles(record, stored):
         yield version, "newer"
-    if helm_bundle := _other_bundle_for_helm(record, stored):
+    if helm_bundle := _other_bundle_for_helm(users, stored):
         yield helm_bundle, "helm"
     for version in users.just_added:
         yield version, "added"
@@ -94,35 +95,47 @@ def _uses_of_host(record: ClusterRecord, host: HostRecord) -> Iterator[tuple[str
 
 
 def _newer_bundles(record: ClusterRecord, stored: Mapping[str, Manifest]) -> Iterator[str]:
-    """Yield the bundles to which an operator can still upgrade Kubernetes, etcd or containerd.
+    """Yield the bundles to which an operator can still upgrade Kubernetes, etcd, or containerd and runc.
 
     The version alone does not tell: a bundle for an intermediate etcd is named after an earlier Kubernetes release.
     """
     running = record.cluster.kubernetes_version
-    in_use = [stored[version] for version in (running, *record.overrides.values()) if version in stored]
-    newest_etcd = max(etcd_sort_key(manifest.etcd_version) for manifest in in_use)
-    newest_containerd = max(_containerd_version(manifest) for manifest in in_use)
+    newest_etcd = max(map(_etcd_order, _providers("etcd", record, stored)))
+    newest_runtime = max(map(_runtime_order, _providers("containerd", record, stored)))
+    # If the cluster's bundles have no containerd, every old bundle that has one would count as newer for ever.
+    newest_containerd, _newest_runc = newest_runtime
     for version, manifest in stored.items():
         has_newer_kubernetes = _release_order(version) > _release_order(running)
-        has_newer_etcd = etcd_sort_key(manifest.etcd_version) > newest_etcd
-        # If the cluster's bundles have no containerd, every old bundle that has one would count as newer for ever.
-        has_newer_containerd = bool(newest_containerd) and _containerd_version(manifest) > newest_containerd
-        if has_newer_kubernetes or has_newer_etcd or has_newer_containerd:
+        has_newer_etcd = _etcd_order(manifest) > newest_etcd
+        has_newer_runtime = bool(newest_containerd) and _runtime_order(manifest) > newest_runtime
+        if has_newer_kubernetes or has_newer_etcd or has_newer_runtime:
             yield version
 
 
-def _containerd_version(manifest: Manifest) -> tuple[int, ...]:
-    """Return the numbers of the version of a bundle's containerd, or () if it has none."""
-    artifacts = [entry.artifact for entry in manifest.artifacts]
-    return runtimes.numbers(runtimes.version_of("containerd", artifacts))
+def _providers(component: str, record: ClusterRecord, stored: Mapping[str, Manifest]) -> list[Manifest]:
+    """Return the bundles from which the cluster can take a component: its own, and that of the component's override."""
+    providers = [stored[record.cluster.kubernetes_version]]
+    override = record.overrides.get(component)
+    if override is not None and override in stored:
+        providers.append(stored[override])
+    return providers
 
 
-def _other_bundle_for_helm(record: ClusterRecord, stored: Mapping[str, Manifest]) -> str | None:
+def _etcd_order(manifest: Manifest) -> tuple[int, ...]:
+    return etcd_sort_key(manifest.etcd_version)
+
+
+def _runtime_order(manifest: Manifest) -> list[tuple[int, ...]]:
+    return runtime_sort_key(tuple(entry.artifact for entry in manifest.artifacts))
+
+
+def _other_bundle_for_helm(users: BundleUsers, stored: Mapping[str, Manifest]) -> str | None:
     """Return the newest bundle with helm, if the cluster has add-ons and its own bundle has no helm."""
-    if not record.cluster.all_addons:
+    cluster = users.record.cluster
+    if not cluster.all_addons and not users.has_helm_releases:
         return None
     with_helm = [version for version, manifest in stored.items() if _has_helm(manifest)]
-    if record.cluster.kubernetes_version in with_helm:
+    if cluster.kubernetes_version in with_helm:
         return None
     return max(with_helm, key=_release_order, default=None)
 

@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 from kubefort.model import document
 from kubefort.model.operations.operation import ComponentUpgradeArguments, GateSettings
-from kubefort.model.releases.bundle import MANIFEST, Bundle
+from kubefort.model.releases.bundle import MANIFEST, Bundle, BundleArtifact
+from kubefort.model.settings.addons import HELM
 from kubefort.model.settings.cluster import HostEntry
 from kubefort.system import files
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api import bundle_admission
+from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord, HelmRelease
 from kubefort_coordinator.features.backups import backup_coverage, snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.bundle_retention.pruning import BundlePruner, prune_follower
@@ -119,6 +121,22 @@ async def test_a_stopped_operation_keeps_its_bundle(running: Running) -> None:
     records.put_operation(replace(bootstrap, state=state, arguments={"version": UNUSED}))
     assert (await prune(running))[UNUSED] == ["operation"]
     records.put_operation(replace(bootstrap, state=replace(state, id="upgrade-component-91", status="succeeded")))
+    assert UNUSED not in await prune(running)
+
+
+async def test_helm_stays_until_the_last_release_is_uninstalled(running: Running) -> None:
+    store_unused(running)
+    coordinator = running.world.coordinator
+    for manifest in coordinator.bundles.all():
+        artifacts = [artifact for artifact in manifest.artifacts if artifact.name != HELM]
+        if manifest.kubernetes_version == UNUSED:
+            artifacts.append(BundleArtifact("binary", HELM, HELM, "", 1))
+        coordinator.bundles = coordinator.bundles.with_manifest(replace(manifest, artifacts=tuple(artifacts)))
+    # The operator has taken the add-on out of cluster.yaml, and its removal has failed.
+    release = AddonRecord("web", "shop", release=HelmRelease())
+    ADDON_TABLE.put(coordinator.records, release)
+    assert (await prune(running)).get(UNUSED) == ["helm"]
+    ADDON_TABLE.delete(coordinator.records, release.key)
     assert UNUSED not in await prune(running)
 
 

@@ -60,6 +60,29 @@ def test_a_component_that_an_override_has_passed_is_not_newer() -> None:
     assert kept(BundleUsers(record), bundles) == {RUNNING: ["running"], "v1.35.2": ["component"]}
 
 
+def test_the_override_of_one_component_hides_no_newer_version_of_another() -> None:
+    with_new_containerd = manifest("v1.35.2", etcd="3.7.0", containerd="2.2.0")
+    with_intermediate_etcd = manifest("v1.35.1", etcd="3.6.11")
+    record = replace(RECORD, overrides={"containerd": "v1.35.2"})
+    bundles = stored(manifest(RUNNING), with_new_containerd, with_intermediate_etcd)
+    assert kept(BundleUsers(record), bundles).get("v1.35.1") == ["newer"]
+
+    record = replace(RECORD, overrides={"etcd": "v1.35.2"})
+    bundles = stored(manifest(RUNNING), with_new_containerd, manifest("v1.35.1", containerd="2.1.5"))
+    assert kept(BundleUsers(record), bundles).get("v1.35.1") == ["newer"]
+
+
+def test_a_bundle_with_only_a_newer_runc_is_kept() -> None:
+    def with_runc(version: str, runc: str) -> Manifest:
+        base = manifest(version)
+        return replace(
+            base, artifacts=(*base.artifacts, BundleArtifact("runtime", "runc", "runc", "", 1, version=runc))
+        )
+
+    bundles = stored(with_runc(RUNNING, "1.3.2"), with_runc("v1.35.9", "1.3.3"), with_runc("v1.35.8", "1.3.2"))
+    assert kept(BundleUsers(RECORD), bundles) == {RUNNING: ["running"], "v1.35.9": ["newer"]}
+
+
 def test_a_cluster_without_a_bundled_containerd_keeps_no_bundle_for_one() -> None:
     assert set(kept(BundleUsers(RECORD), stored(manifest(RUNNING, containerd=None), manifest("v1.35.9")))) == {RUNNING}
 
