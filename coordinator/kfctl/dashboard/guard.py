@@ -14,10 +14,12 @@ import hashlib
 import re
 import secrets
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 
 TICKET_S = 600.0
+MAX_SESSIONS = 100
 
 HEADERS = {
     "Content-Security-Policy": (
@@ -53,13 +55,13 @@ def refusal(method: str, path: str, headers: Mapping[str, str]) -> HTTPStatus | 
 
 
 class Sessions:
-    """Issues one-time tickets, and exchanges each for a session secret that is valid until the process exits."""
+    """Issues one-time tickets, and exchanges each for a session secret. The last MAX_SESSIONS secrets are valid."""
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
         self._ticket_digest: bytes | None = None  # None while there is no unused ticket
         self._ticket_expires = 0.0
-        self._secret_digests: set[bytes] = set()
+        self._secret_digests: deque[bytes] = deque(maxlen=MAX_SESSIONS)
 
     def new_ticket(self) -> str:
         """Return a ticket that is valid for TICKET_S seconds. It replaces an unused one."""
@@ -74,7 +76,7 @@ class Sessions:
             return None
         secret = secrets.token_urlsafe(32)
         self._ticket_digest = None
-        self._secret_digests.add(_digest(f"Bearer {secret}"))
+        self._secret_digests.append(_digest(f"Bearer {secret}"))
         return secret
 
     def admits(self, authorization: str) -> bool:

@@ -44,6 +44,8 @@ MAX_DOCUMENTS = 64
 MAX_LAYERS = 500
 MAX_SECONDS = 600.0
 """What the verification of one image may read and take. overlayfs cannot mount more layers."""
+MAX_FAILED_LAYERS = 1000
+"""The number of layers whose failed repair is remembered. An earlier one is tried once more."""
 REMOVAL_ATTEMPTS = 20
 REMOVAL_PAUSE_S = 0.15
 """The kubelet retries each failed sandbox every second, and each attempt briefly uses the damaged layer."""
@@ -95,7 +97,7 @@ class ImageRepair:
         self._host = host
         self._comparer = Comparer(nice=10)
         # The layers that were unpacked again, and have not been found intact since.
-        self._unpacked_again: set[str] = set()
+        self._unpacked_again: deque[str] = deque(maxlen=MAX_FAILED_LAYERS)
         self.count = 0
 
     async def has_lost_data(self, store: ContainerdStore, image: str) -> bool:
@@ -279,7 +281,7 @@ class ImageRepair:
                     await self._fetch(store, other_image, archives, evidence)
         await self._fetch(store, image, archives, evidence)
         await self._remove_with_retries(layer, store.snapshots[layer])
-        self._unpacked_again.add(layer)
+        self._unpacked_again.append(layer)
         for other_image in sharing_images:
             with contextlib.suppress(KubefortError):  # its own verification fetches what it lacks
                 await self._host.containerd.unpack([other_image])

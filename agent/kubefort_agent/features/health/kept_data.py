@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from kubefort import findings
+from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.model.hosts.status import Check
 from kubefort.model.text import format_names
 from kubefort.system.paths import CONFIG, COORDINATOR, STATE
@@ -28,6 +29,8 @@ OWN_DIRECTORIES = (CONFIG, STATE, Path("/var/lib/kubefort-vip"))
 ABANDONED_AFTER_S = 3600.0
 """No write takes this long, so a temporary file that stays for this many seconds is that of a killed process."""
 
+_KUBELET_CERTIFICATES = f"{KUBELET_PEM.parent}/kubelet-client-[0-9]*.pem"
+"""Each renewal adds a file with the time in its name, and points the link KUBELET_PEM to it."""
 _TEMPORARY_FILE = re.compile(r"\..+\.[a-z0-9_]{8}\.tmp")
 """The name under which `files.write` writes a file before it renames it."""
 _TEMPORARY_DIRECTORIES = f"{COORDINATOR}/.backup-*"
@@ -59,11 +62,18 @@ class KeptDataWatcher(HostWatcher):
 
     async def check(self) -> FindingsUpdate:
         self._delete_abandoned_files()
-        sizes = {}
+        kept_paths = self._earlier_kubelet_certificates()
         for pattern in KEPT_PATTERNS:
-            for path in self._glob(pattern):
-                sizes[f"/{path.relative_to(self._host.root)}"] = _size(path)
-        return large_data(sizes)
+            kept_paths += self._glob(pattern)
+        return large_data({f"/{path.relative_to(self._host.root)}": _size(path) for path in kept_paths})
+
+    def _earlier_kubelet_certificates(self) -> list[Path]:
+        """Return the client certificates that the kubelet has replaced, or none if it is unknown which one it uses."""
+        try:
+            current = self._host.path(KUBELET_PEM).readlink()
+        except OSError:
+            return []
+        return [path for path in self._glob(_KUBELET_CERTIFICATES) if path.name != current.name]
 
     def _glob(self, pattern: str) -> list[Path]:
         return list(self._host.root.glob(pattern.removeprefix("/")))
@@ -85,10 +95,13 @@ class KeptDataWatcher(HostWatcher):
                     path.unlink()
 
 
-def _size(directory: Path) -> int:
+def _size(path: Path) -> int:
+    """Return the bytes of a file, or of all files in a directory."""
+    file_paths = [] if path.is_dir() else [path]
+    for parent, _, names in os.walk(path):
+        file_paths += [Path(parent, name) for name in names]
     total_bytes = 0
-    for parent, _, names in os.walk(directory):
-        for name in names:
-            with contextlib.suppress(OSError):  # the operator is deleting it
-                total_bytes += Path(parent, name).lstat().st_size
+    for file_path in file_paths:
+        with contextlib.suppress(OSError):  # the operator is deleting it
+            total_bytes += file_path.lstat().st_size
     return total_bytes

@@ -85,6 +85,13 @@ def test_a_ticket_expires() -> None:
     assert sessions.exchange(f"Bearer {sessions.new_ticket()}") is None
 
 
+def test_a_login_beyond_the_limit_ends_the_oldest_session() -> None:
+    sessions = guard.Sessions()
+    secrets = [sessions.exchange(f"Bearer {sessions.new_ticket()}") for _ in range(guard.MAX_SESSIONS + 1)]
+    admitted = [secret for secret in secrets if sessions.admits(f"Bearer {secret}")]
+    assert admitted == secrets[1:]
+
+
 async def test_foreign_requests_are_refused_even_with_the_secret(visitor: Visitor) -> None:
     cases = [
         *(("GET", {"Host": h}, 421) for h in ("evil.test:8440", "localhost.evil.test", "127.0.0.1:1@evil.test", "")),

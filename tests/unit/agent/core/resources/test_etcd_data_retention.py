@@ -79,6 +79,21 @@ async def test_other_kept_data_is_reported_once_it_is_large(host: Host, place: P
     assert "/etc/kubernetes.reset-1 " in warning.message
 
 
+async def test_earlier_kubelet_certificates_count_but_not_the_current_one(host: Host, place: Place) -> None:
+    watcher = KeptDataWatcher(Scope(host, StatusReporter("n1", host.root), lambda: None))
+    earlier = "/var/lib/kubelet/pki/kubelet-client-2026-01-01-00-00-00.pem"
+    current = "/var/lib/kubelet/pki/kubelet-client-2027-01-01-00-00-00.pem"
+    os.truncate(place(earlier, ""), findings.LARGE_BYTES)
+    place(current, "in use")
+    assert not await watcher.check()  # without the link, any of them may be the one to repair it with
+
+    files.link(host.path("/var/lib/kubelet/pki/kubelet-client-current.pem"), current)
+    (warning,) = await watcher.check() or ()
+    assert earlier in warning.message
+    assert "current" not in warning.message
+    assert current not in warning.message
+
+
 async def test_only_abandoned_temporary_files_are_deleted(
     host: Host, place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
