@@ -227,7 +227,7 @@ def _quorum_loss_finding(view: ClusterView) -> Finding | None:
     ]
     for finding in hosts_down(view):
         next_steps += [fix for fix in finding.fixes if fix.kind == "power-on"]
-    next_steps.append(_take_over_fix(view, "if the members keep exiting, for example because of a setting"))
+    next_steps.append(_take_over_fix(view, "if the members keep exiting and no disk is full, as after a bad setting"))
     return findings.ETCD_QUORUM_LOST.report(
         f"etcd has no quorum: {running} of {len(voters)} members running, {needed} required",
         "until it has, the API is unavailable and no coordinator leads",
