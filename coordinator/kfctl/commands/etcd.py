@@ -77,7 +77,7 @@ def defrag(config: Path, *, quota: int | None, timeout: float, dry_run: bool, ou
     Examples:
       # Defragment all members
       kfctl etcd defrag
-      # Make room in an etcd that is full of current objects
+      # Make space in an etcd that is full of current objects
       kfctl etcd defrag --quota 4Gi
     """
     from kfctl.actions.recovery.full_etcd import QuotaRaise

@@ -68,7 +68,7 @@ from kfctl.cli.source_options import Sources, source_options
     "--allow-unverified-backup",
     "allow_unverified",
     is_flag=True,
-    help="With --yes, restore a backup that cannot be verified. Whoever wrote it controls the cluster.",
+    help="With --yes, restore a backup that cannot be verified. Its author controls the cluster.",
 )
 @click.option(
     "--advertise-address",

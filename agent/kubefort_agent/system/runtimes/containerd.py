@@ -283,7 +283,7 @@ class Containerd:
         self.clear_cache()
 
     async def is_pinned(self, ref: str) -> bool:
-        """Return whether an image exists, and anybody has pinned it against the kubelet's garbage collection."""
+        """Return whether an image exists, and is pinned against the kubelet's garbage collection."""
         name = full_reference(ref)
         return any(row.name == name and PINNED in row.labels for row in await self._rows(f'name=="{name}"'))
 

@@ -93,8 +93,8 @@ def require_safe_quota(
     if quota > max(current, etcd_quota.largest_quota(db_size)):
         advised = etcd_quota.as_quantity(etcd_quota.ADVISED_MAX_BYTES)
         raise Refused(f"cannot raise etcd's quota to {wanted}: etcd advises at most {advised}", suggestion)
-    if not etcd_quota.has_room(db_size, quota):
-        raise Refused(f"a quota of {wanted} leaves no room: etcd's database uses {db_size >> 20} MiB", suggestion)
+    if not etcd_quota.has_headroom(db_size, quota):
+        raise Refused(f"a quota of {wanted} leaves no headroom: etcd's database uses {db_size >> 20} MiB", suggestion)
     for member in members:
         _require_disk_space(quota, member, free_mib.get(member.host))
 
@@ -109,7 +109,7 @@ def _require_disk_space(quota: int, member: EtcdMember, free_mib: int | None) ->
         return
     hint = f"free space in {ETCD_DATA} on {member.name}, and run the command again"
     fitting_mib = (quota - (needed - free)) >> 20
-    if etcd_quota.has_room(member.db_size, fitting_mib << 20):
+    if etcd_quota.has_headroom(member.db_size, fitting_mib << 20):
         hint += f"; that disk now allows a quota of at most {fitting_mib}Mi"
     shortage = f"{ETCD_DATA} has {free_mib} MiB free (requires {needed >> 20} MiB)"
     raise Refused(f"cannot raise the quota of etcd on {member.name}: {shortage}", hint)
@@ -140,7 +140,7 @@ class QuotaRaise:
                 give_up_at = time.monotonic() + RETRY_S
                 continue
             except Unavailable as error:
-                obstacle = error
+                blocker = error
             try:
                 if await self._take_over_if_full():
                     if self.dry_run:
@@ -148,10 +148,10 @@ class QuotaRaise:
                     give_up_at = time.monotonic() + RETRY_S
                     continue
             except Unavailable as error:
-                obstacle = error
+                blocker = error
             if self.dry_run or time.monotonic() >= give_up_at:
-                raise obstacle
-            click.echo(f"Waiting: {obstacle.message}.", err=True)
+                raise blocker
+            click.echo(f"Waiting: {blocker.message}.", err=True)
             # Two hosts that try to take over at once both give way. A random pause lets one of them go first.
             await asyncio.sleep(random.SystemRandom().uniform(0.0, MAX_PAUSE_S))
 

@@ -95,7 +95,7 @@ class RestoreCommand:
                 self._done_steps.append(step)
 
     def _require_consent_if_unverified(self, facts: RestoreFacts) -> None:
-        """Raise Refused if --yes alone would accept a backup that may be forged, because nobody reads the warning."""
+        """Raise Refused if --yes alone would accept a backup that may be forged, because no one reads the warning."""
         if not isinstance(facts, FactsFromHosts) or facts.unverified is None:
             return
         if self.yes and not self.options.allow_unverified:

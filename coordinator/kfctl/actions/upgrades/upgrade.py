@@ -86,8 +86,8 @@ def _find_newest(overview: Overview) -> OperationState | None:
     for upgrade in upgrades:
         # An upgrade that is stopped while it is still in a queue has another status, but has not started either.
         # `after` is the ID of the operation before it in the queue, if any.
-        has_had_its_turn = not upgrade.after or upgrade.after in succeeded_ids
-        if upgrade.phases or has_had_its_turn:
+        is_out_of_the_queue = not upgrade.after or upgrade.after in succeeded_ids
+        if upgrade.phases or is_out_of_the_queue:
             started.append(upgrade)
     running = [upgrade for upgrade in started if upgrade.status == "running"]
     return max(running or started, key=lambda upgrade: upgrade.created, default=None)

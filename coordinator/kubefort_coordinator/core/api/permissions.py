@@ -108,7 +108,7 @@ def _operator_may_abort_or_resume(request: Any, coordinator: Coordinator, *, res
     """
     records = coordinator.records
     head = records.require_operation(request.id)
-    # Go back through the queue to the first operation that does not wait for another.
+    # Follow the queue backwards to the first operation that does not wait for another.
     while head.state.status == "queued" or queue.is_blocked(records, head):
         head = records.require_operation(head.state.after)
     affected = list(queue.starting_at(records, head.state.id))

@@ -102,7 +102,7 @@ def _newer_bundles(record: ClusterRecord, stored: Mapping[str, Manifest]) -> Ite
     running = record.cluster.kubernetes_version
     newest_etcd = max(map(_etcd_order, _providers("etcd", record, stored)))
     newest_runtime = max(map(_runtime_order, _providers("containerd", record, stored)))
-    # If the cluster's bundles have no containerd, every old bundle that has one would count as newer for ever.
+    # If the cluster's bundles have no containerd, every old bundle that has one would count as newer forever.
     newest_containerd, _newest_runc = newest_runtime
     for version, manifest in stored.items():
         has_newer_kubernetes = _release_order(version) > _release_order(running)

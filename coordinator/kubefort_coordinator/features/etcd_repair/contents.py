@@ -33,7 +33,7 @@ KINDS_SHOWN = 3
 OWN_STATE = "Kubefort's state"
 OTHER_KEYS = "other keys"
 
-# Whoever can create a CustomResourceDefinition chooses these names, so only DNS names are ever shown.
+# The creator of a CustomResourceDefinition chooses these names, so only DNS names are ever shown.
 _KIND = re.compile(rb"/registry/((?:[a-z0-9-]{1,63}\.[a-z0-9.-]{1,251}/)?[a-z0-9-]{1,63})/")
 _RESOURCE_NAMES = {"minions": "nodes", "controllers": "replicationcontrollers", "ingress": "ingresses"}
 """The resources that Kubernetes stores under another name."""

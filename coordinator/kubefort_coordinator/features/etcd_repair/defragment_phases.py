@@ -217,22 +217,22 @@ class ClearAlarm(Phase):
         return DONE
 
 
-async def clear_alarm(etcd: EtcdClient, records: Records, *, with_room: bool = False) -> bool:
+async def clear_alarm(etcd: EtcdClient, records: Records, *, with_headroom: bool = False) -> bool:
     """Clear the NOSPACE alarm of every member, and return whether there was one.
 
     Raises KubefortError if a member that responds is still full, because the next write would raise the alarm again.
-    `with_room` also raises it if a member is so nearly full that the alarm would soon return.
+    `with_headroom` also raises it if a member is so nearly full that the alarm would soon return.
     """
     alarmed_ids = await etcd.full_members()
     if not alarmed_ids:
         return False
-    await _require_below_quota(etcd, records, with_room=with_room)
+    await _require_below_quota(etcd, records, with_headroom=with_headroom)
     for member_id in alarmed_ids:
         await etcd.clear_full(member_id)
     return True
 
 
-async def _require_below_quota(etcd: EtcdClient, records: Records, *, with_room: bool) -> None:
+async def _require_below_quota(etcd: EtcdClient, records: Records, *, with_headroom: bool) -> None:
     cluster = records.require_cluster().cluster
     members = await list_members(etcd, records)
     for member, status in await statuses(etcd, members):
@@ -242,8 +242,8 @@ async def _require_below_quota(etcd: EtcdClient, records: Records, *, with_room:
         if quota is None:
             continue
         is_full = status.db_size + etcd_quota.MAX_REQUEST_BYTES >= quota
-        lacks_room = with_room and not etcd_quota.has_room(status.db_size, quota)
-        if is_full or lacks_room:
+        lacks_headroom = with_headroom and not etcd_quota.has_headroom(status.db_size, quota)
+        if is_full or lacks_headroom:
             new_quota = etcd_quota.as_quantity(etcd_quota.suggested_quota(status.db_size, quota))
             raise KubefortError(
                 f"etcd is still full: the database on {member.name} uses {status.db_size >> 20} MiB "

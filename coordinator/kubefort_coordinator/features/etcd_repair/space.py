@@ -1,4 +1,4 @@
-"""Report an etcd database that is full or nearly so: what fills it, and the one command that makes room."""
+"""Report an etcd database that is full or nearly so: what fills it, and the one command that makes space."""
 
 from __future__ import annotations
 

@@ -323,7 +323,7 @@ def _refusal_lines(pods: Iterable[Object], settings: DrainSettings, *, is_draine
     Also yield one for a pod without a controller that the drain waits for. `is_drained` is False on a cluster's
     only node, whose pods end without a drain.
     """
-    # Judge as if the operator had confirmed, because the plan asks for that. Nobody confirms a scheduled reboot.
+    # Judge as if the operator had confirmed, because the plan asks for that. A scheduled reboot has no operator.
     settings = replace(settings, confirmed=not settings.scheduled)
     refusals_of = rules.refusals_of if is_drained else rules.refusals_without_drain
     for group in admission.grouped(pods).values():

@@ -60,7 +60,7 @@ class RaiseQuota(Phase):
             if any(etcd_members.has_exited(coordinator, host.name) for host in hosts):
                 return DONE  # the members may need the other settings to start, which RepairMembers gives them
             return Wait("etcd to have a quorum", POLL_S)
-        if not any(_lacks_room(coordinator, host, statuses.get(host.name)) for host in hosts):
+        if not any(_lacks_headroom(coordinator, host, statuses.get(host.name)) for host in hosts):
             return DONE
 
         remaining = [host for host in hosts if self._has_lower_quota(coordinator, host)]
@@ -116,12 +116,12 @@ def _quota_of(coordinator: Coordinator, host: HostRecord) -> int | None:
     return etcd_quota.quota_bytes(cluster_of(coordinator.records.require_cluster().cluster, host))
 
 
-def _lacks_room(coordinator: Coordinator, host: HostRecord, status: MemberStatus | None) -> bool:
+def _lacks_headroom(coordinator: Coordinator, host: HostRecord, status: MemberStatus | None) -> bool:
     """Return whether a member reports the alarm, or could raise it before a rollout has finished."""
     if status is None:
         return False
     quota = _quota_of(coordinator, host)
-    return status.is_full or (quota is not None and not etcd_quota.has_room(status.db_size, quota))
+    return status.is_full or (quota is not None and not etcd_quota.has_headroom(status.db_size, quota))
 
 
 async def _member_blocker(coordinator: Coordinator, host: HostRecord, status: MemberStatus | None) -> str | None:

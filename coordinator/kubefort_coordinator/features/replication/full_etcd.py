@@ -3,7 +3,7 @@
 Nothing is journalled and no lock is held. Every step can be repeated, and changes neither Kubernetes objects nor the
 coordinator state. The coordinators take turns. Each defragments the member on its own host, because it knows the free
 space only there, and any member whose coordinator is down. The last one clears the alarm.
-If the current objects leave no room, the alarm stays until an operator runs `kfctl etcd defrag --quota`.
+If the current objects leave no headroom, the alarm stays until an operator runs `kfctl etcd defrag --quota`.
 """
 
 from __future__ import annotations
@@ -120,6 +120,6 @@ async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators, 
     if only_members_of_others_remain:
         LOG.warning("etcd stays full until the other coordinators have defragmented their members")
         return None
-    # Without room, a leader would be elected only to lose its lease again, and every agent would reconnect each time.
-    await steps.clear_alarm(etcd, records, with_room=True)
+    # Without headroom, a new leader would soon lose its lease again, and every agent would reconnect each time.
+    await steps.clear_alarm(etcd, records, with_headroom=True)
     return await steps.no_space_message(etcd)

@@ -1,4 +1,4 @@
-"""The quota of etcd's database: how it is set, when it leaves room, and how far to raise it. All sizes are in bytes."""
+"""The quota of etcd's database: how it is set, when it leaves headroom, and how far to raise it. Sizes are bytes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ADVISED_MAX_BYTES = 8 * GIB
 """etcd warns of a larger quota (etcd.io, "System limits")."""
 MAX_REQUEST_BYTES = 1536 << 10
 """etcd's default limit for one request. etcd raises the alarm as soon as a request would exceed the quota."""
-ROOM_BYTES = 128 * MIB
+HEADROOM_BYTES = 128 * MIB
 """Enough for the history of a typical cluster between two compactions by the API server."""
 DISK_RESERVE_BYTES = 256 * MIB
 """What must stay free on etcd's disk. etcd exits if it cannot allocate a log file of 64 MB."""
@@ -38,9 +38,9 @@ def with_quota(settings: ComponentSettings, quota: int) -> ComponentSettings:
     return replace(settings, extra_args={**settings.extra_args, FLAG: str(quota)}, extra_envs=variables)
 
 
-def has_room(db_size: int, quota: int) -> bool:
+def has_headroom(db_size: int, quota: int) -> bool:
     """Return whether a database is so far below its quota that Kubernetes can work, and not only for a moment."""
-    needed = max(min(quota // 5, ROOM_BYTES), MAX_REQUEST_BYTES)
+    needed = max(min(quota // 5, HEADROOM_BYTES), MAX_REQUEST_BYTES)
     return quota - db_size > needed
 
 
@@ -50,9 +50,9 @@ def largest_quota(db_size: int) -> int:
 
 
 def suggested_quota(db_size: int, quota: int) -> int:
-    """Return a quota that leaves a full database room: twice the current one, within `largest_quota`."""
+    """Return a quota that gives a full database headroom: twice the current one, within `largest_quota`."""
     # The write that raises the alarm is still stored, so a full database is often slightly larger than its quota.
-    doubled = 2 * quota if has_room(db_size, 2 * quota) else 2 * db_size
+    doubled = 2 * quota if has_headroom(db_size, 2 * quota) else 2 * db_size
     return max(quota, min(_rounded_up(doubled), largest_quota(db_size)))
 
 

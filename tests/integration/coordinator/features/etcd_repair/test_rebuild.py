@@ -398,7 +398,7 @@ async def test_a_higher_quota_leads_out_of_an_etcd_that_is_full_of_objects(hosts
 
 
 @pytest.mark.timeout(400)
-async def test_without_a_leader_the_alarm_stays_unless_there_is_room(
+async def test_without_a_leader_the_alarm_stays_unless_there_is_headroom(
     hosts: Hosts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hosts.tasks[1].cancel()  # the scheduler

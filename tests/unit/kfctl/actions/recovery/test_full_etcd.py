@@ -40,7 +40,7 @@ def test_the_suggested_quota_is_accepted(db_size: int, quota: int, suggested: st
 
 
 @pytest.mark.parametrize("quota", [GIB, 2 * GIB, 2 * GIB + 64 * MIB, 9 * GIB])
-def test_a_quota_that_is_lower_or_leaves_no_room_or_is_too_high_is_refused(quota: int) -> None:
+def test_a_quota_that_is_lower_or_leaves_no_headroom_or_is_too_high_is_refused(quota: int) -> None:
     with pytest.raises(Refused):
         require_safe_quota(quota, cluster_with(2 * GIB), full_members(2 * GIB), LARGE_DISKS)
 
