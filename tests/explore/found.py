@@ -238,6 +238,11 @@ _BY_DEFAULT = {
         ),
         WAITS,
     ),
+    "the only copy of the state that survives lacks a host that has joined": Case(
+        3,
+        ("isolate cp3", "phases 3", "join n5 worker", "lose cp2", "phases 3", "lose cp1", "isolate w1"),
+        "HostDiverged: rejoin n5",
+    ),
 }
 FOUND = {name: case._replace(apart=True) for name, case in _WITH_A_COORDINATOR_APART.items()} | _BY_DEFAULT
 

@@ -56,7 +56,7 @@ class Host:
     """A machine. Everything here survives its loss of power, except `running`.
 
     Attributes:
-        certificate: The agent's client certificate, or "" if the host has not joined or was reset.
+        certificate: The agent's client certificate, or "" if the host has not joined or was reset. `key` is its key.
         coordinator: The address at which the agent last found a coordinator.
         is_cut: Its side of a partition. Hosts reach each other only on the same side.
         spec, applied: The newest spec, and the one that the host's files match.
@@ -67,11 +67,13 @@ class Host:
         bad_releases: Component → the releases at which it exits.
         bad_flags: Component → the extra flags with which it exits.
         heard: When the kubelet last reached an API server, as long as it does not now.
+        reboot_required: Why it needs a reboot. The next boot clears this.
     """
 
     name: str
     address: str
     certificate: str = ""
+    key: str = ""
     coordinator: str = ""
     is_cut: bool = False
     up: bool = True
@@ -91,6 +93,7 @@ class Host:
     bad_flags: dict[str, dict[str, object]] = field(default_factory=dict)
     is_registered: bool = False
     heard: float | None = None
+    reboot_required: tuple[str, ...] = ()
 
     @property
     def peer_url(self) -> str:
@@ -155,9 +158,9 @@ class Agent:
         other = self._simulation.machine(self._host.coordinator)
         if self.follows is not None and other is not None and other.is_cut != self._host.is_cut:
             self._outbox = self.follows = None
-            self._loop.call_later(SILENCE_S, self._reconnect)
+            self._loop.call_later(SILENCE_S, self.reconnect)
 
-    def _reconnect(self) -> None:
+    def reconnect(self) -> None:
         self.tasks[0].cancel()
         self.tasks[0] = self._task(self._connect())
 
@@ -237,7 +240,7 @@ class Agent:
             vip=self._vip_status(),
             certificates=host.certificates,
             boot_id=host.boot_id,
-            reboot_required=(),
+            reboot_required=host.reboot_required,
             restore_check=self._passed_restore_check(),
             checks=(),
         )

@@ -98,6 +98,8 @@ class Operator:
         if fix.arguments[1:4] == ("coordinator", "take-over", "--without"):
             named = map(self.simulation.host, fix.arguments[4].split(","))
             return all(each.lost or not has_state(HostProcess(self.simulation, each)) for each in named)
+        if fix.arguments[1:3] == ("restore", "--sync"):
+            return not self._forgotten_hosts()
         if fix.arguments[1] == "accept-data":
             return self.simulation.promises.may_lose_data
         holders = [each for each in members if each.member is not None and each.member in each.member.raft.members]
@@ -112,6 +114,13 @@ class Operator:
         return not can_recover and not (
             "--snapshot" in fix.arguments and intact and not self.simulation.promises.may_lose_data
         )
+
+    def _forgotten_hosts(self) -> list[Host]:
+        """Return the running hosts that joined after the state that the coordinator now has."""
+        simulation = self.simulation
+        enrolled = [host for host in simulation.hosts if host.up and host.certificate]
+        unknown = [host for host in enrolled if host not in simulation.members]
+        return [host for host in unknown if host.name not in simulation.promises.removable]
 
     def _try(self, finding: Finding, fix: Fix) -> bool:
         """Follow a fix, after repairing the cause that its finding names. Return whether that has done something."""
@@ -158,6 +167,9 @@ class Operator:
             bad = {name for host in simulation.hosts for name in host.bad_flags if name in words and name in host.logs}
             if bad:
                 return "apply " + json.dumps({"components": {name: {"extraArgs": {}} for name in sorted(bad)}})
+        if finding.reason == "HostDiverged" and fix.arguments[:3] == ("kfctl", "token", "create"):
+            for host in self._forgotten_hosts():
+                return "heal" if host.is_cut != self._host.is_cut else f"rejoin {host.name}"
         if finding.reason == "EndpointRemoved":
             return 'apply {"endpoint": ""}'
         api = simulation.kubernetes

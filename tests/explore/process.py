@@ -8,7 +8,7 @@ import contextlib
 import contextvars
 import math
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -177,6 +177,19 @@ class Inline(concurrent.futures.Executor):
         except Exception as error:  # noqa: BLE001 - the caller gets it
             done.set_exception(error)
         return done
+
+
+def run_coroutine_inline(coroutine: Coroutine[Any, Any, Any], _: object) -> concurrent.futures.Future[Any]:
+    """Stand in for asyncio.run_coroutine_threadsafe. Threads run in the event loop, so the coroutine must not wait."""
+
+    def run() -> Any:
+        try:
+            coroutine.send(None)
+        except StopIteration as stop:
+            return stop.value
+        raise AssertionError(f"{coroutine} waits, which a simulated thread cannot")
+
+    return Inline().submit(run)
 
 
 class _Sleeps(BaseException):

@@ -66,6 +66,11 @@ class Promises:
         for violation in self._found:
             raise violation
 
+    def forget(self) -> None:
+        """Drop the violations so far, so that `check` raises only new ones."""
+        self._found.clear()
+        self._simulation.loop.errors.clear()
+
     def _broken(self, kind: str, message: str) -> None:
         self._found.append(Violation(kind, message))
 

@@ -60,7 +60,16 @@ from tests.explore.etcd import Data, Member, Raft
 from tests.explore.host import API_SERVER, ETCD, KUBELET, Agent, Host
 from tests.explore.kubernetes import EVICTED_S, NOT_READY_S, Api
 from tests.explore.loop import Loop
-from tests.explore.process import HERE, CoordinatorProcess, HostProcess, Inline, LeaseEvent, LeaseThread, has_state
+from tests.explore.process import (
+    HERE,
+    CoordinatorProcess,
+    HostProcess,
+    Inline,
+    LeaseEvent,
+    LeaseThread,
+    has_state,
+    run_coroutine_inline,
+)
 from tests.explore.promises import Promises
 from tests.explore.shell import Shell
 from tests.support.coordinator.fakes import bundle
@@ -136,6 +145,7 @@ class Simulation:
         coordinator: That coordinator or, once it has stopped serving, a copy of what it had stored.
     """
 
+    agent_class = Agent
     leader: Host
     server: Server
     coordinator: Coordinator
@@ -168,7 +178,7 @@ class Simulation:
             self.loop.run_for(0.0)
             self._is_changed = False
             for host in (each for each in self.hosts if each.certificate):
-                self.agents[host] = Agent(self, host)
+                self.agents[host] = self.agent_class(self, host)
             self.changed()
             self.loop.run_for(0.0)
             self._cleanup = cleanup.pop_all()
@@ -208,6 +218,7 @@ class Simulation:
             "time.thread_time": float,
             "kubefort.system.log.verbatim": len,
             "asyncio.run": self.loop.run_until_complete,
+            "asyncio.run_coroutine_threadsafe": run_coroutine_inline,
             "asyncio.open_connection": self._open_connection,
             "grpc.ssl_channel_credentials": lambda ca, key=b"", certificate=b"": certificate,
             "grpc.aio.secure_channel": self._secure_channel,
@@ -271,12 +282,17 @@ class Simulation:
             self.start_coordinator(host)
             self.loop.run_for(0.0)
 
+    def controllers_to_run(self, server: Server) -> Collection[str]:
+        if self.state.apart:
+            return CONTROLLERS
+        return (*CONTROLLERS, "replicas")
+
     def _server_class(self) -> type[Server]:
         simulation = self
 
         class Observed(Server):
             async def start(self, listen: str = "", controllers: Collection[str] | None = None) -> None:
-                await super().start(listen, (*CONTROLLERS, *(() if simulation.state.apart else ("replicas",))))
+                await super().start(listen, simulation.controllers_to_run(self))
                 self._coordinator.records.watchers.append(partial(simulation._record_changed, self._coordinator))
                 simulation._follow(self._coordinator)
                 simulation.leader, simulation.server = HERE.get().host, self
@@ -491,8 +507,9 @@ class Simulation:
     def power_on(self, host: Host) -> None:
         if not host.up and not host.lost:
             host.up, host.boots = True, host.boots + 1
+            host.reboot_required = ()
             self.agents[host].tasks[0].cancel()
-            self.agents[host] = Agent(self, host)
+            self.agents[host] = self.agent_class(self, host)
             self.start_coordinator(host)
             self.loop.active_at = self.loop.now
 
@@ -500,12 +517,19 @@ class Simulation:
         """Enrol a machine, as `kfctl join` does. Only the coordinator's exists before. Raises AioRpcError."""
         host = Host(name, f"192.0.2.{len(self.hosts) + 1}", is_cut=self.leader.is_cut)
         self.enrol(next((each for each in self.hosts if each.name == name and not each.certificate), host), token)
-        self.agents[self.host(name)] = Agent(self, self.host(name))
+        self.agents[self.host(name)] = self.agent_class(self, self.host(name))
+
+    def rejoin(self, host: Host, token: str) -> None:
+        """Enrol a running host again that the coordinator does not know. Raises AioRpcError."""
+        self.enrol(host, token)
+        self.agents[host].reconnect()
+        self.loop.active_at = self.loop.now
 
     def enrol(self, host: Host, token: str) -> None:
+        host.key = identity.new_key()
         request = fleet_pb2.EnrolRequest(
             token=token,
-            csr=identity.new_csr(identity.new_key(), host.name),
+            csr=identity.new_csr(host.key, host.name),
             facts=document.encode(host.facts),
             version=__version__,
             time=time.time(),

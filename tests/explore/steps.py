@@ -4,6 +4,7 @@ kfctl ARGUMENT...         run the command, without waiting for its operation; NE
 on HOST kfctl ARGUMENT... the same on this host, instead of the leader's
 apply JSON                apply a cluster.yaml with these settings
 join NAME ROLE            join a new host
+rejoin HOST               join a host again that the restored coordinator does not know
 die HOST                  cut its power; `return HOST` powers it on
 lose HOST                 cut its power for good, unless it has the only copy of the coordinator's state
 isolate HOST,...          cut these hosts off from all others; `heal` repairs the network
@@ -70,6 +71,8 @@ def _take(simulation: Simulation, line: str) -> bool:
         case "join", name, role:
             made = simulation.kfctl("token", "create", f"--role={role}")
             return made.exit_code == 0 and join(simulation, name, made.stdout)
+        case "rejoin", name:
+            return _rejoin(simulation, simulation.host(name))
         case ("block-drain",):
             return (api := simulation.kubernetes) is not None and bool(api.put("poddisruptionbudgets", BUDGET))
         case ("unblock-drain",):
@@ -169,5 +172,17 @@ def join(simulation: Simulation, name: str, printed: str) -> bool:
         simulation.join(name, json.loads(printed)["token"])
     except grpc.aio.AioRpcError as error:
         simulation.output = str(error.details())
+        return False
+    return True
+
+
+def _rejoin(simulation: Simulation, host: Host) -> bool:
+    role = host.spec.node.role if host.spec else "worker"
+    created = simulation.kfctl("token", "create", f"--host={host.name}", f"--role={role}")
+    if created.exit_code != 0:
+        return False
+    try:
+        simulation.rejoin(host, json.loads(created.stdout)["token"])
+    except grpc.aio.AioRpcError:
         return False
     return True

@@ -312,6 +312,17 @@ def _check_certificates(host: str, status: NodeStatus, now: float) -> Iterator[F
             )
 
 
+def _divergence_fixes(host: HostOverview) -> tuple[Fix, ...]:
+    """Return how to give the coordinator what a diverged host has, which ends the divergence, or else discard it."""
+    todo = []
+    if "routes" in host.diverged or "peers" in host.diverged:
+        description = "join each host again that joined after the backup, with the command that this prints"
+        todo.append(fixes.by_hand(description, "kfctl", "token", "create", "--host", "HOST", "--role", "ROLE"))
+    if "cluster" in host.diverged:
+        todo.append(fixes.by_hand("apply your current cluster.yaml", "kfctl", "apply", "-f", "FILE"))
+    return (*todo, *fixes.filled(findings.HOST_DIVERGED.fixes, host=host.name))
+
+
 def _check_convergence(host: HostOverview, status: NodeStatus, now: float) -> Iterator[Finding]:
     """Report why a host does not match its spec, or is kept from doing so."""
     hosts = (host.name,)
@@ -323,7 +334,7 @@ def _check_convergence(host: HostOverview, status: NodeStatus, now: float) -> It
         yield findings.HOST_PAUSED.report(message, detail, hosts=hosts)
     elif host.diverged:
         detail = f"the host changed after the backup was made, and keeps its own {', '.join(host.diverged)}"
-        yield findings.HOST_DIVERGED.report(detail=detail, hosts=hosts, variant=detail)
+        yield findings.HOST_DIVERGED.report(detail=detail, fixes=_divergence_fixes(host), hosts=hosts, variant=detail)
     elif status.converged and has_current_spec:
         return
     elif _is_applying_change(host, status, now):

@@ -337,11 +337,21 @@ def test_old_snapshot_is_a_warning_only_if_snapshots_are_scheduled() -> None:
     assert summaries(msgspec.structs.replace(old, cluster=never)) == []
 
 
-def test_diverged_host_suggests_force_sync() -> None:
-    (found,) = findings(overview(msgspec.structs.replace(host("cp1"), diverged=("etcd", "peers")), vip=False))
-    assert "diverged" in found.message
-    assert [each.arguments for each in found.fixes] == [("kfctl", "restore", "--sync", "cp1")]
-    assert "etcd, peers" in found.detail
+@pytest.mark.parametrize(
+    ("diverged", "harmless"),
+    [
+        (("etcd",), []),
+        (("etcd", "peers"), ["token"]),
+        (("routes",), ["token"]),
+        (("cluster", "routes"), ["token", "apply"]),
+    ],
+)
+def test_diverged_host_is_synced_only_after_the_harmless_fixes(diverged: tuple[str, ...], harmless: list[str]) -> None:
+    (finding,) = findings(overview(msgspec.structs.replace(host("cp1"), diverged=diverged), vip=False))
+    *first, last = finding.fixes
+    assert [fix.arguments[1] for fix in first if not fix.destructive] == harmless
+    assert (last.arguments, last.destructive) == (("kfctl", "restore", "--sync", "cp1"), True)
+    assert ", ".join(diverged) in finding.detail
 
 
 @pytest.mark.parametrize(
