@@ -236,10 +236,10 @@ bench-fanout bench-artifacts bench-pull: bench-%: $(READY)
 	@sh packaging/apt-needs ip=iproute2 nsenter=util-linux $(if $(filter fanout,$*),ssh=openssh-client sshd=openssh-server)
 	@$(PYTHON) -m tests.bench.$*
 
-# This one is simulated, and needs neither a package nor root.
-.PHONY: bench-busy
-bench-busy: $(READY)
-	@$(PYTHON) -m tests.bench.busy
+# These are simulated, and need neither a package nor root.
+.PHONY: bench-busy bench-years
+bench-busy bench-years: bench-%: $(READY)
+	@$(PYTHON) -m tests.bench.$*
 
 # This one runs a real control plane, but no hosts, so it needs no package.
 .PHONY: bench-rollouts
