@@ -313,13 +313,13 @@ def _check_certificates(host: str, status: NodeStatus, now: float) -> Iterator[F
 
 
 def _divergence_fixes(host: HostOverview) -> tuple[Fix, ...]:
-    """Return how to give the coordinator what a diverged host has, which ends the divergence, or else discard it."""
+    """Return how to give the coordinator what a diverged host has, and then the sync, which discards the rest."""
     todo = []
     if "routes" in host.diverged or "peers" in host.diverged:
-        description = "join each host again that joined after the backup, with the command that this prints"
+        description = "first add each host again that joined after the backup: run on it the command that this prints"
         todo.append(fixes.by_hand(description, "kfctl", "token", "create", "--host", "HOST", "--role", "ROLE"))
     if "cluster" in host.diverged:
-        todo.append(fixes.by_hand("apply your current cluster.yaml", "kfctl", "apply", "-f", "FILE"))
+        todo.append(fixes.by_hand("first apply your current cluster.yaml", "kfctl", "apply", "-f", "FILE"))
     return (*todo, *fixes.filled(findings.HOST_DIVERGED.fixes, host=host.name))
 
 
