@@ -34,8 +34,10 @@ DISCONNECTED_INTERVAL_S = 2.0
 LIFETIME_S = 365 * 86400.0
 """The lifetime of a client certificate. Its validity period is longer, because it starts in 1970."""
 STOPGAP_LIFETIME = datetime.timedelta(days=1)
-"""The lifetime of a certificate that this host signs itself. It is so short that the agent renews it as soon as it has
-connected, which also tells the coordinator that the host's certificate is valid again."""
+"""The lifetime of a certificate that this host signs itself."""
+STOPGAP_MARK = "signed-locally"
+"""A file next to such a certificate. The agent then renews the certificate as soon as it has connected, so that the
+coordinator knows when it expires. The short lifetime does not ensure that, because the clock may have been ahead."""
 
 _log = log.get("identity")
 
@@ -99,10 +101,15 @@ class IdentityWatcher(HostWatcher):
             await client.on_stream_loop(_finish_interrupted_change(directory))
         is_connected = client.is_connected
         self.interval_s = IdentityWatcher.interval_s if is_connected else DISCONNECTED_INTERVAL_S
-        if is_connected and lifetime_remaining(directory / "tls.crt") < RENEW_BELOW:
+        if is_connected and _is_renewal_due(directory):
             await client.on_stream_loop(renew(directory, client))
+            files.remove(directory / STOPGAP_MARK)
         elif not is_connected and _has_expired(directory / "tls.crt"):
             await client.on_stream_loop(_sign_locally(directory, self._host.path(paths.COORDINATOR)))
+
+
+def _is_renewal_due(directory: Path) -> bool:
+    return (directory / STOPGAP_MARK).exists() or lifetime_remaining(directory / "tls.crt") < RENEW_BELOW
 
 
 def _has_expired(certificate: Path) -> bool:
@@ -134,6 +141,7 @@ async def _sign_locally(directory: Path, coordinator_directory: Path) -> None:
             return
         ca = CertificateAuthority(ca_file.read_text(), ca_file.with_suffix(".key").read_text(), from_epoch=True)
         certificate = ca.sign(new_csr(identity.key, name), name, (AGENTS,), lifetime=STOPGAP_LIFETIME)
+        files.write(directory / STOPGAP_MARK, "", 0o600)
         files.write(directory / "tls.crt", certificate, 0o600)
         _log.warning("the client certificate had expired; signed a new one with this host's copy of the fleet CA")
         return

@@ -7,11 +7,13 @@ import datetime
 import shutil
 from pathlib import Path
 
+import pytest
 from kubefort.model import document
 from kubefort.pki import identity
 from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort_agent.agent import Agent
+from kubefort_agent.core.link import identity as agent_identity
 from kubefort_agent.core.link.identity import RENEW_BELOW, lifetime_remaining
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.operations.reset import DeleteHost
@@ -117,7 +119,13 @@ async def expired_on_coordinator_host(world: World, root: Path) -> Agent:
     return Agent(NOTHING, no_checks, root)
 
 
-async def test_agent_on_a_coordinator_host_replaces_its_expired_certificate(world: World, tmp_path: Path) -> None:
+@pytest.mark.parametrize("clock_ahead_days", [0, 700])
+async def test_agent_on_a_coordinator_host_replaces_its_expired_certificate(
+    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock_ahead_days: int
+) -> None:
+    # A certificate that was signed while the clock was ahead lasts that much longer once the clock is right.
+    lifetime = agent_identity.STOPGAP_LIFETIME + datetime.timedelta(days=clock_ahead_days)
+    monkeypatch.setattr(agent_identity, "STOPGAP_LIFETIME", lifetime)
     agent = await expired_on_coordinator_host(world, tmp_path / "root")
     coordinator = world.coordinator
     running = asyncio.create_task(agent.run())
