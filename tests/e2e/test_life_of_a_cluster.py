@@ -125,7 +125,7 @@ def test_the_address_of_a_host_changes(operator: Operator) -> None:
         host.run("sysctl", "net.ipv4.conf.eth0.promote_secondaries=1")
         host.run("ip", "address", "add", f"{new}/24", "dev", "eth0")
         host.run(*f"ip route change {address(operator, 0)}/24 dev eth0 proto kernel scope link src {new}".split())
-        operator.kfctl("address", "set", host.name, new)
+        operator.kfctl("address", "set", f"{host.name}={new}")
         host.run("ip", "address", "del", f"{host.address}/24", "dev", "eth0")
         host.address = new
     all_is_there(operator)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 import msgspec
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port, split_endpoint
 from kubefort.model.operations.operation import RelocateArguments, SetAddressArguments
 from kubefort.system import paths
@@ -61,6 +61,7 @@ async def set_all(
         this_host.require_root("address set --all")
         address = await _own_address(arguments)
         if must_take_over:
+            await _require_newest_copy()
             click.echo(_TAKEOVER_WARNING, err=True)
             if dry_run:
                 text = f"would run the only coordinator at {address}, switch the addresses, and start the others again"
@@ -85,6 +86,16 @@ async def set_all(
 async def _is_leaderless(config: Path) -> bool:
     """Return whether this host runs one of several coordinators, and none of them leads."""
     return leaderless.is_replica() and not await leaderless.has_leader(config)
+
+
+async def _require_newest_copy() -> None:
+    """Raise Refused if a host that answers has a better copy of the coordinator state, which a takeover would lose."""
+    view = await cluster_view.gather(await probes.local_state())
+    if view.newest is not None and view.newest != view.host:
+        raise Refused(
+            f"{view.newest} is taking over, or has a newer copy of the coordinator state than {view.host}",
+            f"run the command as root on {view.newest}",
+        )
 
 
 def _save_coordinator_address(config: Path, address: str) -> None:

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from unittest.mock import AsyncMock
+
 import pytest
-from kfctl.actions.recovery import cluster_view, moved_hosts
+from kfctl.actions.hosts import set_address
+from kfctl.actions.recovery import cluster_view, leaderless, moved_hosts
 from kfctl.actions.recovery.cluster_view import ClusterView
-from kfctl.local import probes
+from kfctl.local import probes, this_host
 from kfctl.local.probes import AddressResponse, LocalState
+from kubefort.errors import Refused
 from kubefort.model.hosts.coordinators import ReplicaStatus
+from kubefort.model.operations.operation import RelocateArguments
 from kubefort.model.operations.restore import StoredState
 
 from tests.support.kfctl.views import DOWN, PLANES, follower
@@ -57,3 +63,19 @@ async def test_command_is_named_only_with_evidence(
     finding = moved_hosts.diagnose(await seen_from_cp1(monkeypatch, *answers), lost_address)
     suggested = [(fix.arguments, fix.host) for fix in finding.fixes] if finding else []
     assert suggested == ([(("kfctl", "address", "set", "--all"), run_on)] if run_on else [])
+
+
+async def test_host_with_an_older_copy_does_not_take_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The newer copy may have a revocation, which the takeover would undo."""
+    answers = (follower(host="cp2"), follower(host="cp1"), follower(host="cp3", position=(1, 1, 1)))
+    view = await seen_from_cp1(monkeypatch, *answers)
+    monkeypatch.setattr(cluster_view, "gather", AsyncMock(return_value=view))
+    monkeypatch.setattr(probes, "local_state", AsyncMock())
+    monkeypatch.setattr(leaderless, "is_replica", lambda: True)
+    monkeypatch.setattr(leaderless, "has_leader", AsyncMock(return_value=False))
+    monkeypatch.setattr(this_host, "require_root", lambda command: None)
+    monkeypatch.setattr(this_host, "check_address", AsyncMock(return_value="192.0.2.2"))
+    arguments = RelocateArguments(address="192.0.2.2")
+    with pytest.raises(Refused) as refusal:
+        await set_address.set_all(tmp_path / "kfctl.json", arguments, 1.0, "text", dry_run=True, ask=None)
+    assert refusal.value.hint.endswith("cp3")
