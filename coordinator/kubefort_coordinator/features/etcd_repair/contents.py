@@ -46,12 +46,19 @@ _NO_END = b"\0"
 
 
 class KindSize(NamedTuple):
-    """The bytes in the current keys and values of one kind. `is_estimate` means that not all were read."""
+    """The bytes in the current keys and values of one kind.
+
+    `is_estimate` means that not all were read. If none was, `size` and `keys` are 0.
+    """
 
     name: str
     size: int
     keys: int
     is_estimate: bool = False
+
+    @property
+    def is_unread(self) -> bool:
+        return self.is_estimate and not self.keys
 
 
 class _UnreadRange(NamedTuple):
@@ -89,17 +96,22 @@ async def largest_kinds(etcd: EtcdClient) -> list[KindSize]:
             await _find_kinds(etcd, tallies)
             await _read_in_turns(etcd, list(tallies.values()))
     kinds = [_total(name, tally) for name, tally in tallies.items()]
-    return sorted((kind for kind in kinds if kind.keys), key=lambda kind: kind.size, reverse=True)
+    may_have_keys = [kind for kind in kinds if kind.keys or kind.is_unread]
+    return sorted(may_have_keys, key=lambda kind: kind.size, reverse=True)
 
 
 def describe(kinds: list[KindSize]) -> str:
     """Name the first kinds, such as "example.com/widgets (39 MiB in 45 keys), events (about 1.2 MiB in 1,489 keys)"."""
+    measured = [kind for kind in kinds if not kind.is_unread]
+    if not measured:
+        return "unknown"
     descriptions = []
-    for kind in kinds[:KINDS_SHOWN]:
+    for kind in measured[:KINDS_SHOWN]:
         about = "about " if kind.is_estimate else ""
         noun = "key" if kind.keys == 1 else "keys"
         descriptions.append(f"{kind.name} ({about}{kind.size / 2**20:,.1f} MiB in {kind.keys:,} {noun})")
-    return ", ".join(descriptions) or "unknown"
+    caveat = "; some kinds could not be read" if len(measured) < len(kinds) else ""
+    return ", ".join(descriptions) + caveat
 
 
 async def _find_kinds(etcd: EtcdClient, tallies: dict[str, _KindTally]) -> None:

@@ -67,16 +67,21 @@ def finding(members: Sequence[EtcdMember], kinds: list[KindSize], *, quota: int,
     detail = f"the largest kinds are {contents.describe(kinds)}"
 
     data_size = sum(kind.size for kind in kinds)
-    is_mostly_history = bool(kinds) and data_size * MAX_OVERHEAD < quota
+    is_data_size_known = bool(kinds) and not any(kind.is_unread for kind in kinds)
+    is_mostly_history = is_data_size_known and data_size * MAX_OVERHEAD < quota
+    todo = []
     if is_mostly_history:
-        fix = fixes.kfctl("etcd", "defrag", when="most of the database is old revisions or free pages")
+        todo.append(fixes.kfctl("etcd", "defrag", when="most of the database is old revisions or free pages"))
     else:
+        if silent := [member.name for member in members if not member.version]:
+            advice = f"first bring back etcd on {', '.join(silent)}: every member must restart with the new quota"
+            todo.append(fixes.by_hand(advice))
         new_quota = max(etcd_quota.suggested_quota(db_size, quota), highest_quota)
         when = "as root on a control-plane host; then delete the objects that you do not need"
-        fix = fixes.kfctl("etcd", "defrag", "--quota", etcd_quota.as_quantity(new_quota), when=when)
+        todo.append(fixes.kfctl("etcd", "defrag", "--quota", etcd_quota.as_quantity(new_quota), when=when))
 
     # A member that does not respond is left out, so that this finding does not hide the one about its fault.
     if full_hosts := tuple(member.host for member in members if member.full):
         message = f"etcd is full and rejects writes: {usage}"
-        return findings.ETCD_FULL.report(message, detail, fixes=(fix,), hosts=full_hosts)
-    return findings.ETCD_FULL.report(f"etcd is nearly full: {usage}", detail, fixes=(fix,), severity="warning")
+        return findings.ETCD_FULL.report(message, detail, fixes=tuple(todo), hosts=full_hosts)
+    return findings.ETCD_FULL.report(f"etcd is nearly full: {usage}", detail, fixes=tuple(todo), severity="warning")
