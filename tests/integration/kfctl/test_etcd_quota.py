@@ -15,6 +15,7 @@ from kubefort.etcd import rpc_pb2
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Condition, NodeStatus
 from kubefort.model.settings import etcd_quota
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.model.settings.etcd_quota import GIB
 from kubefort.system.retry import within
 from kubefort_coordinator.core.clients.etcd.client import MemberStatus
@@ -58,7 +59,9 @@ class FullMembers:
         pass
 
 
-async def test_two_commands_at_once_raise_the_quota_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_quota_is_raised_once_by_two_commands_and_again_after_a_lowering(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(this_host, "require_root", lambda command: None)
     members = FullMembers()
     async with serving(tmp_path) as running:
@@ -86,3 +89,12 @@ async def test_two_commands_at_once_raise_the_quota_once(tmp_path: Path, monkeyp
         assert not any(host.settings for host in records.hosts())
         changes = [record.state.status for record in records.operations() if record.state.kind == "configure"]
         assert changes == ["succeeded"]
+
+        # An outdated cluster.yaml lowers the quota again. Its rollout stops at the first member, which is then full.
+        first_member = records.control_plane_hosts()[0].name
+        lowered = etcd_quota.with_quota(ComponentSettings(), 2 * GIB)
+        world.coordinator.publisher.update_host(first_member, settings={"etcd": lowered})
+        members.has_alarm = True
+        await within(LONG, QuotaRaise(config, 4 * GIB, LONG, "text").run())
+        assert not members.has_alarm
+        assert not any(host.settings for host in records.hosts())

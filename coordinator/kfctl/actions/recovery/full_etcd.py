@@ -83,10 +83,7 @@ def require_safe_quota(
             f"cannot raise etcd's quota to {wanted}: it is {found} already",
             "to lower it, run `kfctl config edit`; to free space, run `kfctl etcd defrag`",
         )
-    for member in members:
-        if not member.version:
-            message = f"cannot restart the etcd members one at a time: the one on {member.name} does not respond"
-            raise Unavailable(message, "run `kfctl doctor`, and repair that member first")
+    _require_all_respond(members)
 
     db_size = max(member.db_size for member in members)
     suggestion = f"run `kfctl {COMMAND} {etcd_quota.as_quantity(etcd_quota.suggested_quota(db_size, current))}`"
@@ -97,6 +94,13 @@ def require_safe_quota(
         raise Refused(f"a quota of {wanted} leaves no headroom: etcd's database uses {db_size >> 20} MiB", suggestion)
     for member in members:
         _require_disk_space(quota, member, free_mib.get(member.host))
+
+
+def _require_all_respond(members: Sequence[EtcdMember]) -> None:
+    for member in members:
+        if not member.version:
+            message = f"cannot restart the etcd members one at a time: the one on {member.name} does not respond"
+            raise Unavailable(message, "run `kfctl doctor`, and repair that member first")
 
 
 def _require_disk_space(quota: int, member: EtcdMember, free_mib: int | None) -> None:
@@ -156,7 +160,7 @@ class QuotaRaise:
             await asyncio.sleep(random.SystemRandom().uniform(0.0, MAX_PAUSE_S))
 
     async def _with_leader(self, client: Client) -> None:
-        """Have the coordinator raise the quota, unless the settings have it already, and then defragment etcd."""
+        """Have the coordinator raise the quota, unless all members have it already, and then defragment etcd."""
         overview = await client.overview(HostQuery(role=CONTROL_PLANE))
         if not self.dry_run and (running := await _running_change(client, overview)):
             await self._follow(client, running.id)
@@ -165,7 +169,9 @@ class QuotaRaise:
         if cluster is None:
             raise Refused("there is no cluster", "run `kfctl init`")
 
-        if etcd_quota.quota_bytes(cluster) != self.quota:
+        # After an unfinished rollout, a member may have a lower quota than the cluster's settings show.
+        is_unfinished = any("etcd" in host.pending_settings for host in overview.control_planes)
+        if etcd_quota.quota_bytes(cluster) != self.quota or is_unfinished:
             members = (await client.etcd_status()).members
             free_mib = {host.name: host.status.etcd_free_mib for host in overview.control_planes if host.status}
             require_safe_quota(self.quota, cluster, members, free_mib)
@@ -174,6 +180,8 @@ class QuotaRaise:
                 print_dry_run(operation, self.output)
                 return
             raise_unless_succeeded(await self._follow(client, operation.id))
+            # The disks were checked only for the new quota. A defragmentation needs space for a copy of the database.
+            click.echo("The quota is raised, so you can delete objects even if the defragmentation fails.", err=True)
 
         operation = await client.start("defragment-etcd", DefragmentEtcdArguments(), dry_run=self.dry_run)
         if self.dry_run:
@@ -231,6 +239,8 @@ class QuotaRaise:
             view = await cluster_view.gather(local)
             if local.spec is None or view.etcd is None or not _is_full(view.etcd):
                 return False
+            # This is first, because the next check would advise a takeover without that host, which does not help.
+            _require_all_respond(view.etcd)
             _require_takeover_allowed(view)
             free_mib = {name: copy.etcd_free_mib for name, copy in view.copies.items()}
             require_safe_quota(self.quota, local.spec.cluster, view.etcd, free_mib)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
@@ -16,13 +16,13 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT
 from kubefort.model.operations.etcd_operation import RAISE_QUOTA_PHASE
 from kubefort.model.settings import etcd_quota
-from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.system.paths import ETCD_DATA
 
 from kubefort_coordinator.core.checks import etcd_members, host_health
 from kubefort_coordinator.core.clients.etcd.client import MemberStatus
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.render import cluster_of
+from kubefort_coordinator.core.desired.render import cluster_of, with_settings
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.documents import HostRecord
@@ -32,13 +32,19 @@ from kubefort_coordinator.features.etcd_repair import defragment_phases
 POLL_S = 0.5
 
 
-def raised_quota(old: Cluster, new: Cluster) -> int | None:
-    """Return etcd's new quota in bytes, or None unless it is higher than the old one."""
-    old_quota = etcd_quota.quota_bytes(old)
-    new_quota = etcd_quota.quota_bytes(new)
-    if new.external_etcd or old_quota is None or new_quota is None or new_quota <= old_quota:
+def raised_quota(coordinator: Coordinator, components: Mapping[str, ComponentSettings]) -> int | None:
+    """Return the quota in these new settings in bytes, or None unless it is above the cluster's or a member's."""
+    recorded = coordinator.records.require_cluster().cluster
+    if "etcd" not in components or recorded.external_etcd:
         return None
-    return new_quota
+    new_quota = etcd_quota.quota_bytes(with_settings(recorded, components))
+    if new_quota is None:
+        return None
+    # A rollout that lowers the quota too far stops at its first member, and leaves it with less than the cluster's.
+    old_quotas = [_quota_of(coordinator, host) for host in coordinator.hosts.control_planes("etcd")]
+    old_quotas.append(etcd_quota.quota_bytes(recorded))
+    is_raised = any(old_quota is not None and old_quota < new_quota for old_quota in old_quotas)
+    return new_quota if is_raised else None
 
 
 @dataclass(frozen=True)
@@ -49,6 +55,7 @@ class RaiseQuota(Phase):
     """
 
     quota: int = 0
+    restarted: set[str] = field(default_factory=set, init=False, compare=False, repr=False)
     name: ClassVar[str] = RAISE_QUOTA_PHASE
     title: ClassVar[str] = "Raise the quota of one etcd member at a time, if etcd is full"
     exclusive: ClassVar[bool] = True
@@ -60,7 +67,9 @@ class RaiseQuota(Phase):
             if any(etcd_members.has_exited(coordinator, host.name) for host in hosts):
                 return DONE  # the members may need the other settings to start, which RepairMembers gives them
             return Wait("etcd to have a quorum", POLL_S)
-        if not any(_lacks_headroom(coordinator, host, statuses.get(host.name)) for host in hosts):
+        # The records show headroom once the last member is told to restart, but it must be back before this ends.
+        lacks_headroom = any(_lacks_headroom(coordinator, host, statuses.get(host.name)) for host in hosts)
+        if not lacks_headroom and not self.restarted:
             return DONE
 
         remaining = [host for host in hosts if self._has_lower_quota(coordinator, host)]
@@ -100,6 +109,7 @@ class RaiseQuota(Phase):
             settings={**host.settings, "etcd": etcd_quota.with_quota(current, self.quota)},
             restarts={**host.restarts, "etcd": now(coordinator)},
         )
+        self.restarted.add(name)
 
 
 async def _statuses(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> dict[str, MemberStatus]:

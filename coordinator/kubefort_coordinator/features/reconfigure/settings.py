@@ -120,8 +120,7 @@ def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator,
     planned: list[Phase] = []
 
     # This is first, because every other phase needs an etcd that accepts writes.
-    recorded = coordinator.records.require_cluster().cluster
-    if quota := raised_quota(recorded, with_settings(recorded, arguments.components)):
+    if quota := raised_quota(coordinator, arguments.components):
         planned.append(RaiseQuota(quota=quota))
 
     changes_to_hosts = [arguments.components, fields, arguments.kubelets, arguments.nodes, arguments.cert_sans]

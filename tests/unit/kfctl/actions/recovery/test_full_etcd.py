@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
+from pathlib import Path
+from unittest.mock import AsyncMock
+
 import pytest
-from kfctl.actions.recovery.full_etcd import require_safe_quota
+from kfctl.actions.recovery import cluster_view
+from kfctl.actions.recovery.full_etcd import QuotaRaise, require_safe_quota
+from kfctl.local import coordinator_setup, disks, probes, this_host
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.reports.etcd_status import EtcdMember
 from kubefort.model.settings import etcd_quota
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.model.settings.etcd_quota import GIB, MIB
+
+from tests.support.kfctl.views import DOWN, follower, view
 
 NAMES = ("cp1", "cp2", "cp3")
 LARGE_DISKS = dict.fromkeys(NAMES, 100_000)
@@ -60,6 +68,21 @@ def test_every_member_must_respond() -> None:
     members = [*full_members(2 * GIB)[:2], EtcdMember("cp3", "cp3", problem="no response")]
     with pytest.raises(Unavailable):
         require_safe_quota(4 * GIB, cluster_with(2 * GIB), members, LARGE_DISKS)
+
+
+async def test_with_a_host_down_no_takeover_is_advised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A takeover without that host can lose changes, and the quota could not be raised afterwards either."""
+    members = (*full_members(2 * GIB)[:2], EtcdMember("cp3", "cp3", problem="no response"))
+    without_cp3 = view(follower(), follower(), DOWN, etcd=members)
+    monkeypatch.setattr(cluster_view, "gather", AsyncMock(return_value=without_cp3))
+    monkeypatch.setattr(probes, "local_state", AsyncMock())
+    monkeypatch.setattr(coordinator_setup, "is_replica", lambda: True)
+    monkeypatch.setattr(disks, "require_data", lambda *names: None)
+    monkeypatch.setattr(this_host, "exclusive_lock", lambda command, hint: contextlib.nullcontext())
+    with pytest.raises(Unavailable) as blocker:
+        await QuotaRaise(tmp_path / "kfctl.json", 4 * GIB, 1.0, "text")._take_over_if_full()
+    assert "cp3" in blocker.value.message
+    assert "take-over" not in blocker.value.hint
 
 
 def test_the_flag_replaces_the_environment_variable_and_keeps_other_settings() -> None:
