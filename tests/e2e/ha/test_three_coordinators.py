@@ -185,10 +185,23 @@ def test_doctor_leads_out_of_an_etcd_full_of_custom_resources(operator: Operator
     operator.retry("no errors", lambda: all(problem["severity"] != "error" for problem in doctor(third)), 120)
 
 
+def test_single_coordinator_leads_out_of_an_etcd_full_of_custom_resources(operator: Operator) -> None:
+    operator.change({"store": "sqlite"}, timeout=120)
+    full_etcd.fill_with_custom_resources(operator)
+    (finding,) = [problem for problem in doctor(operator.first) if problem["reason"] == "EtcdFull"]
+    assert finding["detail"].startswith("the largest kinds are example.com/widgets (")
+    (fix,) = finding["fixes"]
+    operator.kfctl(*fix["arguments"][1:], timeout=420)
+    operator.kubectl("delete", "--raw", "/apis/example.com/v1/namespaces/default/widgets", timeout=180)
+    operator.kfctl("etcd", "defrag")
+    operator.change({"store": "etcd"}, timeout=300)
+
+
 def _count_members_down(operator: Operator) -> str:
     """Return a script that keeps printing how many etcd members refuse connections."""
     probes = [
-        f"timeout 2 bash -c '</dev/tcp/{host.address}/2379' 2>&-; [ $? = 1 ] && n=$((n+1))" for host in operator.hosts
+        f"timeout 2 bash -c '</dev/tcp/{host.address}/2379' 2>/dev/null; [ $? = 1 ] && n=$((n+1))"
+        for host in operator.hosts
     ]
     return f"while sleep 0.3; do n=0; {'; '.join(probes)}; echo $n; done"
 

@@ -39,7 +39,7 @@ _CREATE_WIDGETS = f"""
 head -c 900000 /dev/urandom | base64 -w0 | head -c 900000 >/run/data
 printf '{{"apiVersion":"example.com/v1","kind":"Widget","metadata":{{"generateName":"w-"}},"data":"%s"}}' \\
     "$(cat /run/data)" >/run/widget.json
-for n in $(seq 80); do
+for n in $(seq 200); do
     kubectl --kubeconfig={ADMIN} create --raw /apis/example.com/v1/namespaces/default/widgets -f /run/widget.json \\
         2>&1 >/dev/null | grep 'space exceeded' && exit 0
 done
