@@ -133,7 +133,7 @@ def doctor(host: Host) -> list[dict[str, Any]]:
 
 
 def fill_until_no_coordinator_can_free_space(operator: Operator) -> None:
-    """Fill etcd with custom resources, and again if the coordinators can make room by defragmenting it."""
+    """Fill etcd with custom resources, and again if the coordinators can free space by defragmenting it."""
 
     def have_given_up() -> bool:
         journals = [host.run("journalctl", "-u", "kubefort-coordinator") for host in operator.hosts]
