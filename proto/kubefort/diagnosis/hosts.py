@@ -316,8 +316,8 @@ def _divergence_fixes(host: HostOverview) -> tuple[Fix, ...]:
     """Return how to give the coordinator what a diverged host has, and then the sync, which discards the rest."""
     todo = []
     if "routes" in host.diverged or "peers" in host.diverged:
-        description = "first add each host again that joined after the backup: run on it the command that this prints"
-        todo.append(fixes.by_hand(description, "kfctl", "token", "create", "--host", "HOST", "--role", "ROLE"))
+        description = "first add each host that joined after the backup, with its own role: run on it what this prints"
+        todo.append(fixes.by_hand(description, "kfctl", "token", "create", "--host", "HOST", "--role", "worker"))
     if "cluster" in host.diverged:
         todo.append(fixes.by_hand("first apply your current cluster.yaml", "kfctl", "apply", "-f", "FILE"))
     return (*todo, *fixes.filled(findings.HOST_DIVERGED.fixes, host=host.name))
