@@ -18,6 +18,7 @@ from kubefort.model.document import decode, encode
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network.routes import RouteTable
 from kubefort.system import log
+from kubefort.system.reachability import wait_until_any_listens
 from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2
 
@@ -186,6 +187,20 @@ class CoordinatorLink:
             if time.monotonic() - started_at > STABLE_AFTER_S:
                 retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
             await asyncio.sleep(self._reconnect_delay(next(retry_delays)))
+            await self._wait_for_next_leader()
+
+    async def _wait_for_next_leader(self) -> None:
+        """If a stream to one of several coordinators has just ended, wait until any of them listens.
+
+        gRPC tries no address again until all have failed, and that of a dead host takes seconds to fail. An attempt
+        that starts before the election would miss the new leader, which needs this agent as a witness.
+        """
+        remaining_s = TIMEOUT - self.state.seconds_since_contact()
+        has_just_lost_leader = self.state.last_address is not None and remaining_s > 0
+        is_large_fleet = self._pace.spread_s > 0  # its workers must not all connect at once
+        target = self._replicas_target()
+        if target is not None and has_just_lost_leader and not is_large_fleet:
+            await wait_until_any_listens(target.split(","), remaining_s)
 
     def _reconnect_delay(self, backoff_s: float) -> float:
         """Return the seconds until the next round of attempts, given the delay that the backoff has reached."""

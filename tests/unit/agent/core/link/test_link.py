@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import socket
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -425,6 +426,43 @@ async def test_restored_coordinator_is_found_on_a_control_plane_host(
         assert await within(60, service.received.get()) == (7, 3)
     finally:
         task.cancel()
+
+
+async def test_after_the_leader_has_died_the_next_attempt_starts_when_its_successor_listens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(link_module, "TIMEOUT", 3600.0)
+    monkeypatch.setattr(link_module, "FIRST_RETRY_S", 0.001)
+    attempts: asyncio.Queue[str] = asyncio.Queue()
+
+    async def failing_stream(address: str) -> None:
+        attempts.put_nowait(address)
+        raise Unavailable("no coordinator answers")
+
+    # Like a dead host, a socket whose queue is full does not answer. One that is only bound refuses connections.
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as dead,
+        socket.socket() as successor,
+        socket.socket() as filler,
+    ):
+        filler.connect(dead.getsockname())
+        successor.bind(("127.0.0.1", 0))
+        addresses = tuple(f"127.0.0.1:{server.getsockname()[1]}" for server in (dead, successor))
+        state = StreamState(lambda: msgspec.structs.replace(HELD, store_epoch=1))
+        state.last_address = ",".join(addresses)
+        coordinators = CoordinatorAddresses(tuple, lambda: addresses)
+        report = StatusReporter("n1")
+        link = CoordinatorLink(coordinators, tmp_path, report, state=state, accept=lambda _: None, answers={})
+        monkeypatch.setattr(link, "_stream", failing_stream)
+        task = asyncio.create_task(link.run())
+        try:
+            await within(60, attempts.get())
+            with pytest.raises(TimeoutError):
+                await within(0.5, attempts.get())
+            successor.listen()
+            assert await within(60, attempts.get()) == state.last_address
+        finally:
+            task.cancel()
 
 
 @pytest.mark.parametrize(("spread_s", "expected"), [(0.0, 2), (100.0, 1)])
