@@ -172,7 +172,7 @@ def change_errors(old: Cluster, new: Cluster, address: str) -> Iterator[str]:
     """Yield why the running host at `address` cannot go from the settings `old` to `new`."""
     if kubelet.chosen(old).get("cgroupDriver") != kubelet.chosen(new).get("cgroupDriver"):
         yield "kubelet.cgroupDriver cannot change, because running pods do not survive it"
-    if _etcd_prefix(old) != _etcd_prefix(new):
+    if etcd_prefix(old) != etcd_prefix(new):
         yield "the API server's etcd-prefix cannot change, because all objects are stored below it"
     if old.kubelet_serving_certificates == "unmanaged" and new.kubelet_serving_certificates == "verified":
         yield "kubeletServingCertificates: apply signed first, so that every kubelet has a certificate to verify"
@@ -184,7 +184,8 @@ def change_errors(old: Cluster, new: Cluster, address: str) -> Iterator[str]:
         )
 
 
-def _etcd_prefix(cluster: Cluster) -> str:
+def etcd_prefix(cluster: Cluster) -> str:
+    """Return the prefix of the API server's keys in etcd, without slashes around it, such as "registry"."""
     return cluster.component("kube-apiserver").flag("etcd-prefix", default="/registry").strip("/")
 
 

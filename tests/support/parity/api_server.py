@@ -18,12 +18,13 @@ SECONDS_PER_REQUEST = 30.0
 
 @dataclass(frozen=True)
 class ApiServer:
-    """A running API server: its URL, its CA, and an admin client (system:masters)."""
+    """A running API server: its URL, its CA, an admin client (system:masters), and its command line."""
 
     url: str
     ca: CertificateAuthority
     client: KubernetesClient
     etcd_url: str
+    argv: Sequence[str]
 
     def client_of(self, common_name: str, organization: str, *servers: str) -> KubernetesClient:
         pair = self.ca.issue(common_name, organization)
@@ -84,4 +85,4 @@ async def api_server(
             assert await client.get("Namespace", "default"), "the server creates this namespace after it is ready"
 
         await eventually(ready, database, server)
-        yield ApiServer(url, ca, client, f"https://127.0.0.1:{client_port}")
+        yield ApiServer(url, ca, client, f"https://127.0.0.1:{client_port}", argv)

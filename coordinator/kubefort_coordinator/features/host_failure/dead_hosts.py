@@ -1,17 +1,22 @@
-"""Stop Services from using the pods of a host whose kernel no longer answers (docs/concepts/host-failure.md).
+"""Stop Services from using a host whose kernel no longer answers (docs/concepts/host-failure.md).
 
-    misses a keepalive ──▶ witnesses probe it ── gone ──▶ its pods are marked not ready
+    misses a keepalive ──▶ witnesses probe it ── gone ─┬─▶ its pods are marked not ready
+                                                       └─▶ its API server leaves the `kubernetes` Service
 
-Nothing is stored, and nothing is undone here: a kubelet that is alive marks its pods ready again.
+Nothing is stored, and nothing is undone here: a kubelet that is alive marks its pods ready again, and an API server
+adds itself again.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from functools import partial
 from math import inf
+from typing import NamedTuple
 
 from kubefort.errors import KubefortError
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 from kubefort.system import log
 from kubefort.system.reachability import is_reachable
@@ -22,7 +27,8 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.host_failure import endpoints, witnesses
+from kubefort_coordinator.features.host_failure import api_servers, endpoint_slices, endpoints, witnesses
+from kubefort_coordinator.features.host_failure.endpoint_slices import ManagerLease
 
 LOG = log.get("dead-hosts")
 
@@ -36,6 +42,7 @@ AGAIN_S = 3.0
 """Likewise, after a result."""
 NOT_READY_S = 30.0
 """Likewise, once Kubernetes has noticed its loss."""
+TAKEOVER_POLL_S = 0.1
 REQUEST_TIMEOUT_S = 3.0
 AT_ONCE = 16
 MIN_WITNESSES = 2
@@ -58,6 +65,13 @@ def is_agreed(testimony: witnesses.Testimony) -> bool:
     return testimony.life != "alive" and gone_count >= MIN_WITNESSES
 
 
+class _Leases(NamedTuple):
+    """When a node's kubelet last renewed its Lease, or None if there is none; and the controller managers' lease."""
+
+    node_renew_time: str | None
+    manager: ManagerLease
+
+
 class DeadHosts(Controller):
     """Examines the hosts that have fallen silent, each time with new evidence. Sends no request while all answer."""
 
@@ -77,7 +91,9 @@ class DeadHosts(Controller):
         hosts = self._watched_hosts()
         now = self._coordinator.monotonic()
         silent = self._update_silent_hosts(hosts)
-        for host in sorted(silent, key=lambda host: self._examine_at[host.name]):
+        # After a takeover, all hosts are silent at first, and the dead one is most likely the previous leader's.
+        silent.sort(key=lambda host: (self._examine_at[host.name], host.role != CONTROL_PLANE))
+        for host in silent:
             if self._examine_at[host.name] <= now and len(self.tasks) < AT_ONCE:
                 self.start(host.name, partial(self._examine_and_reschedule, host))
         self.keep_only(self._examine_at)
@@ -124,7 +140,7 @@ class DeadHosts(Controller):
                 self._examine_at[host.name] = self._coordinator.monotonic() + pause_s
 
     async def examine(self, host: HostRecord) -> float:
-        """Take the pods of a silent host out of their Services if it is dead. Raises KubefortError.
+        """Take a silent host out of the Services if it is dead. Raises KubefortError.
 
         Return the seconds until the host is examined again. It counts as dead only if its node is still Ready, so
         that Kubernetes has not acted yet, no fault of the network is likely, and the witnesses agree that it is
@@ -140,11 +156,12 @@ class DeadHosts(Controller):
 
         api = self._api()
         cluster = coordinator.records.require_cluster().cluster
-        (is_ready, _), renew_time = await asyncio.gather(api.node_ready(name), _lease_renew_time(api, name))
+        (is_ready, _), leases = await asyncio.gather(api.node_ready(name), _read_leases(api, name))
         # A kubelet that has renewed its lease since the host was found dead has proved the witnesses wrong.
-        was_wrongly_found_dead = name in self._dead and self._dead[name] != renew_time
+        was_wrongly_found_dead = name in self._dead and self._dead[name] != leases.node_renew_time
         if not is_ready or was_wrongly_found_dead:
             return NOT_READY_S
+        await self._wait_for_witnesses_after_takeover(name)
         if self._network_fault():
             return RETRY_S
 
@@ -154,32 +171,76 @@ class DeadHosts(Controller):
             return AGAIN_S
         if not is_agreed(testimony):
             return RETRY_S
-        return await self._remove_endpoints(api, name, testimony, renew_time)
+        return await self._remove_endpoints(host, testimony, leases)
 
-    async def _remove_endpoints(
-        self, api: KubernetesClient, name: str, testimony: witnesses.Testimony, renew_time: str | None
-    ) -> float:
-        """Mark a dead host's pods not ready, unless the evidence has changed during the probe. Returns like `examine`.
+    async def _wait_for_witnesses_after_takeover(self, silent_host: str) -> None:
+        """If this coordinator has just taken over, wait until most agents have found it, and no longer."""
+        sessions = self._coordinator.sessions
+        while sessions.is_reconnecting(silent_host) and self._network_fault():  # noqa: ASYNC110 - both end with time
+            await asyncio.sleep(TAKEOVER_POLL_S)
 
-        `renew_time` is that of the host's lease before the probe.
+    async def _remove_endpoints(self, host: HostRecord, testimony: witnesses.Testimony, leases: _Leases) -> float:
+        """Take a dead host out of the Services, unless the evidence has changed meanwhile. Returns like `examine`.
+
+        `leases` are from before the probe.
         """
-        coordinator = self._coordinator
+        name = host.name
+        api = self._api()
         gone_hosts = self._vanished | self._dead.keys()
-        latest_renew_time, pods = await asyncio.gather(
-            _lease_renew_time(api, name), endpoints.removable_on(api, name, gone_hosts)
+        latest_leases, removable = await asyncio.gather(
+            _read_leases(api, name), endpoints.removable_on(api, name, gone_hosts)
         )
-        has_renewed_lease = latest_renew_time != renew_time
-        if has_renewed_lease or coordinator.sessions.answers(name):
+        has_renewed_lease = latest_leases.node_renew_time != leases.node_renew_time
+        if has_renewed_lease or self._coordinator.sessions.answers(name):
             return AGAIN_S
         if self._network_fault() or not self._watched_hosts():
             return RETRY_S
 
-        self._dead[name] = renew_time
-        if marked := await endpoints.remove(api, pods, f"the kernel of {name} does not answer other hosts"):
-            names = format_names(sorted(drain.full_name(pod) for pod in marked))
-            message = f"{name} does not answer ({testimony}), so Services no longer use these pods: {names}"
-            coordinator.events.record(name, "EndpointsRemoved", message, warning=True)
+        self._dead[name] = leases.node_renew_time
+        is_manager_working = endpoint_slices.is_manager_working(leases.manager, latest_leases.manager)
+        await asyncio.gather(
+            self._remove_pods(api, name, testimony, removable, is_manager_working=is_manager_working),
+            self._remove_api_server(api, host, testimony),
+        )
         return AGAIN_S  # a pod that had to stay may have a replacement then
+
+    async def _remove_pods(
+        self,
+        api: KubernetesClient,
+        name: str,
+        testimony: witnesses.Testimony,
+        removable: endpoints.RemovablePods,
+        *,
+        is_manager_working: bool,
+    ) -> None:
+        """Mark a dead host's pods not ready. Unless a controller manager does so, also change their EndpointSlices."""
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        marked = await endpoints.remove(api, removable.pods, f"the kernel of {name} does not answer other hosts", now)
+        if not marked:
+            return
+        pod_names = format_names(sorted(drain.full_name(pod) for pod in marked))
+        self._record_removal(name, testimony, f"Services no longer use these pods: {pod_names}")
+        if not is_manager_working:
+            await endpoint_slices.publish_not_ready(api, removable.slices, marked, not_ready_since=now)
+
+    async def _remove_api_server(self, api: KubernetesClient, host: HostRecord, testimony: witnesses.Testimony) -> None:
+        """Take a dead host's API server, if it has one, out of the `kubernetes` Service."""
+        live_hosts = self._answering_control_planes()
+        if host.role != CONTROL_PLANE or not live_hosts:
+            return
+        cluster = self._coordinator.records.require_cluster().cluster
+        if not api_servers.is_removable(cluster):
+            return
+        live_addresses = [live_host.address for live_host in live_hosts]
+        async with self._coordinator.etcd(*live_hosts) as etcd:
+            etcd.timeout = REQUEST_TIMEOUT_S
+            is_removed = await api_servers.remove(api, etcd, cluster, host.address, live_addresses)
+        if is_removed:
+            self._record_removal(host.name, testimony, "the Service kubernetes no longer uses its API server")
+
+    def _record_removal(self, name: str, testimony: witnesses.Testimony, consequence: str) -> None:
+        message = f"{name} does not answer ({testimony}), so {consequence}"
+        self._coordinator.events.record(name, "EndpointsRemoved", message, warning=True)
 
     def _network_fault(self) -> str | None:
         """Return why the silence is more likely a fault of the network than of single hosts, or None."""
@@ -187,18 +248,25 @@ class DeadHosts(Controller):
         answering = sum(self._coordinator.sessions.answers(host.name) for host in hosts)
         return blocker(hosts=len(hosts), answering=answering, vanished=len(self._vanished))
 
+    def _answering_control_planes(self) -> list[HostRecord]:
+        coordinator = self._coordinator
+        return [host for host in coordinator.hosts.control_planes() if coordinator.sessions.answers(host.name)]
+
     def _api(self) -> KubernetesClient:
         """Return a client that does not wait for a dead API server."""
         coordinator = self._coordinator
-        control_planes = [plane.name for plane in coordinator.hosts.control_planes()]
-        answering = [name for name in control_planes if coordinator.sessions.answers(name)]
-        api = coordinator.kubernetes(*answering)
+        names = [host.name for host in self._answering_control_planes()]
+        if not names:  # this coordinator has just taken over, and no agent has found it yet
+            gone_hosts = self._vanished | self._dead.keys()
+            names = [host.name for host in coordinator.hosts.control_planes() if host.name not in gone_hosts]
+        api = coordinator.kubernetes(*names)
         api.timeout = REQUEST_TIMEOUT_S
         return api
 
 
-async def _lease_renew_time(api: KubernetesClient, name: str) -> str | None:
-    """Return when a node's kubelet last renewed its Lease, or None if there is none."""
-    lease = await api.get("Lease", name, "kube-node-lease", "coordination.k8s.io/v1") or {}
-    renew_time: str | None = lease.get("spec", {}).get("renewTime")
-    return renew_time
+async def _read_leases(api: KubernetesClient, node: str) -> _Leases:
+    node_lease, manager_lease = await asyncio.gather(
+        api.get("Lease", node, "kube-node-lease", "coordination.k8s.io/v1"), endpoint_slices.manager_lease(api)
+    )
+    node_renew_time = (node_lease or {}).get("spec", {}).get("renewTime")
+    return _Leases(node_renew_time, manager_lease)

@@ -6,10 +6,8 @@ A kubelet that is alive writes the true status back within about ten seconds (pk
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from itertools import chain
 from typing import NamedTuple
 
 from kubefort.errors import Unavailable
@@ -73,7 +71,14 @@ def _has_persistent_volume(pod: Object) -> bool:
     return any(not _NOT_PERSISTENT.issuperset(volume) for volume in pod["spec"].get("volumes") or ())
 
 
-async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]) -> list[Object]:
+class RemovablePods(NamedTuple):
+    """Pods that may leave their Services, and the EndpointSlices that have an endpoint on their node."""
+
+    pods: list[Object]
+    slices: list[Object]
+
+
+async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]) -> RemovablePods:
     """Return the `removable` pods on a node. Raises the client's errors.
 
     A namespace whose EndpointSlices cannot be read within NAMESPACE_S is left to the node lifecycle controller.
@@ -86,20 +91,32 @@ async def removable_on(api: KubernetesClient, node: str, silent: Collection[str]
             if pod_ready(pod):
                 pods_by_namespace[pod["metadata"]["namespace"]].append(pod)
 
-    async def removable_in(namespace: str) -> list[Object]:
+    async def removable_in(namespace: str) -> RemovablePods:
         slices = await api.list("EndpointSlice", namespace, "discovery.k8s.io/v1")
-        return removable(pods_by_namespace[namespace], slices, {node, *silent})
+        pods = removable(pods_by_namespace[namespace], slices, {node, *silent})
+        slices_of_node = [endpoint_slice for endpoint_slice in slices if _has_endpoint_on(endpoint_slice, node)]
+        return RemovablePods(pods, slices_of_node)
 
     answers = await fan_out(pods_by_namespace, removable_in, timeout=NAMESPACE_S)
     if answers.failures and not answers.results:
         raise Unavailable(f"cannot read the EndpointSlices for the pods of {node}")
-    return list(chain.from_iterable(answers.results.values()))
+    in_all_namespaces = RemovablePods(pods=[], slices=[])
+    for in_namespace in answers.results.values():
+        in_all_namespaces.pods.extend(in_namespace.pods)
+        in_all_namespaces.slices.extend(in_namespace.slices)
+    return in_all_namespaces
 
 
-async def remove(api: KubernetesClient, pods: Sequence[Object], message: str) -> list[Object]:
-    """Mark pods not ready, and return those that had not changed since they were read. Raises Unavailable."""
-    condition = {"type": "Ready", "status": "False", "reason": REASON, "message": message}
-    condition["lastTransitionTime"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+def _has_endpoint_on(endpoint_slice: Object, node: str) -> bool:
+    return any(endpoint.get("nodeName") == node for endpoint in _ready_endpoints(endpoint_slice))
+
+
+async def remove(api: KubernetesClient, pods: Sequence[Object], message: str, now: str) -> list[Object]:
+    """Mark pods not ready, and return those that had not changed since they were read. Raises Unavailable.
+
+    `now` is the time in the API's format, such as "2027-01-05T06:00:00Z".
+    """
+    condition = {"type": "Ready", "status": "False", "reason": REASON, "message": message, "lastTransitionTime": now}
     marked = []
     slots = asyncio.Semaphore(AT_ONCE)
 

@@ -497,8 +497,8 @@ class Cluster(Document, frozen=True):
     fencing: Annotated[Fencing, Setting("operation", on_hosts=False, public=True, adopt=True)] = Fencing()
     """Unattended fencing of hosts that have a [BMC](../tasks/power.md)."""
     dead_host_seconds: Annotated[int, Setting("at-once", on_hosts=False, public=True, adopt=True)] = 3
-    """How long a host's kernel must leave other hosts unanswered before Services [stop using its
-    pods](../concepts/host-failure.md#services), from 3 to 60. With 0, only Kubernetes does that, after about 50."""
+    """How long a host's kernel must leave other hosts unanswered before Services [stop using its pods and its API
+    server](../concepts/host-failure.md#services), from 3 to 60. With 0, only Kubernetes does that, after up to 50."""
     pod_tunnel: Annotated[Literal["auto", "always"], Setting(public=True)] = "auto"
     """With `always`, `podNetwork: routed` uses its tunnel between neighbors too. Choose it if the network drops packets
     with the addresses of pods, as a cloud's port security or source check does."""

@@ -298,10 +298,16 @@ class EtcdClient:
         response = await self._call_any(lambda channel: _kv_stub(channel).Put(request, timeout=self.timeout))
         return int(response.header.revision)
 
+    async def delete(self, key: str) -> None:
+        """Delete one key, if it exists."""
+        await self._delete_range(rpc_pb2.DeleteRangeRequest(key=key.encode()))
+
     async def delete_prefix(self, prefix: str) -> None:
         """Delete all keys with this prefix."""
+        await self._delete_range(rpc_pb2.DeleteRangeRequest(key=prefix.encode(), range_end=_prefix_end(prefix)))
+
+    async def _delete_range(self, keys: rpc_pb2.DeleteRangeRequest) -> None:
         request = rpc_pb2.TxnRequest()
-        keys = rpc_pb2.DeleteRangeRequest(key=prefix.encode(), range_end=_prefix_end(prefix))
         request.success.add(request_delete_range=keys)
         await self._call_any(lambda channel: _kv_stub(channel).Txn(request, timeout=self.timeout))
 

@@ -18,6 +18,7 @@ _RBAC = "rbac.authorization.k8s.io/v1"
 _ADMISSION = "admissionregistration.k8s.io/v1"
 KNOWN: dict[tuple[str, str], Kind] = {
     ("v1", "ConfigMap"): Kind("configmaps", namespaced=True),
+    ("v1", "Endpoints"): Kind("endpoints", namespaced=True),
     ("v1", "Event"): Kind("events", namespaced=True),
     ("v1", "Namespace"): Kind("namespaces", namespaced=False),
     ("v1", "Node"): Kind("nodes", namespaced=False),

@@ -1,4 +1,4 @@
-"""Which pods of a dead host leave their Services, and on what evidence."""
+"""Which pods and API servers of a dead host leave their Services, and on what evidence."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ from typing import Any
 
 import pytest
 from kubefort.model.reports.health import Life
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
+from kubefort_coordinator.features.host_failure import api_servers
 from kubefort_coordinator.features.host_failure.dead_hosts import blocker, is_agreed
+from kubefort_coordinator.features.host_failure.endpoint_slices import ManagerLease, is_manager_working
 from kubefort_coordinator.features.host_failure.endpoints import removable
 from kubefort_coordinator.features.host_failure.witnesses import Statement
 from kubefort_coordinator.features.host_failure.witnesses import Testimony as Found
@@ -80,3 +83,40 @@ def test_nothing_happens_in_an_outage_or_a_partition(hosts: int, answering: int,
 )
 def test_several_witnesses_must_agree(lives: tuple[Life, ...], agreed: bool) -> None:
     assert is_agreed(Found(tuple(Statement("w", life, "") for life in lives))) == agreed
+
+
+@pytest.mark.parametrize(
+    ("earlier", "later", "is_working"),
+    [
+        (ManagerLease("cp1_a", "10:00"), ManagerLease("cp1_a", "10:02"), True),
+        (ManagerLease("cp1_a", "10:00"), ManagerLease("cp1_a", "10:00"), False),
+        (ManagerLease("cp1_a", "10:00"), ManagerLease("cp2_b", "10:16"), False),
+        (ManagerLease(None, None), ManagerLease(None, None), False),
+    ],
+)
+def test_only_a_controller_manager_that_keeps_its_lease_is_left_to_write_the_slices(
+    earlier: ManagerLease, later: ManagerLease, is_working: bool
+) -> None:
+    assert is_manager_working(earlier, later) == is_working
+
+
+def with_api_server_flag(name: str, value: str) -> Cluster:
+    return Cluster("v1.36.2", components={"kube-apiserver": ComponentSettings(extra_args={name: value})})
+
+
+@pytest.mark.parametrize(
+    ("cluster", "is_removable"),
+    [
+        (Cluster("v1.36.2"), True),
+        (Cluster("v1.36.2", external_etcd=("https://192.0.2.9:2379",)), False),
+        (with_api_server_flag("endpoint-reconciler-type", "none"), False),
+        (with_api_server_flag("endpoint-reconciler-type", "master-count"), False),
+    ],
+)
+def test_an_api_server_is_removed_only_if_its_key_can_go_and_would_return(cluster: Cluster, is_removable: bool) -> None:
+    assert api_servers.is_removable(cluster) == is_removable
+
+
+def test_the_key_of_an_api_server_follows_the_prefix_and_the_spelling_of_kubernetes() -> None:
+    cluster = with_api_server_flag("etcd-prefix", "/shop/")
+    assert api_servers.lease_key(cluster, "2001:DB8:0::1") == "/shop/masterleases/2001:db8::1"
