@@ -9,7 +9,7 @@ from tests.bench.idle import GOALS as IDLE
 from tests.gate import runner
 from tests.gate.__main__ import route
 from tests.gate.journeys import JOURNEYS
-from tests.support.cluster.dead_host import API, Loss
+from tests.support.cluster.dead_host import Loss, summary
 from tests.support.paths import REPOSITORY
 from tests.tools import bench_record, matrix, record
 from tests.tools.bench_record import HEADLINE, Measurement
@@ -79,20 +79,20 @@ ROWS = (
     ),
     Row(
         "dead-host",
-        "The same for the host that leads everything",
-        (Figure("leader_gap_s", " s", 30),),
+        "The same for the host that leads everything, median of 3",
+        (Figure("leader_gap_s", " s", 16),),
         Figure("peer_leader_gap_s", " s"),
         "Services fail after the leader dies",
     ),
     Row(
         "dead-host",
-        "The same for the `kubernetes` Service, worst of five hosts",
-        (Figure("api_gap_s", " s"),),
+        "The same for the `kubernetes` Service: the worst host; the worst that leads nothing",
+        (Figure("api_gap_s", " s", 16), Figure("follower_api_gap_s", " s", 10)),
         Figure("peer_api_gap_s", " s"),
     ),
     Row(
         "dead-host",
-        "Until `kfctl status` answers again; live pods taken out of a Service in other faults",
+        "Until `kfctl status` answers again; live pods or API servers taken out of a Service in other faults",
         (Figure("kfctl_gap_s", " s", 20), Figure("wrongly_removed", goal=0)),
     ),
     Row(
@@ -144,13 +144,9 @@ def values(line: dict[str, Any]) -> dict[str, Any]:
     if line["bench"] == "upgrade":
         return line | {f"{side}_requests": sum(each["requests"].values()) for side, each in line["details"].items()}
     if line["bench"] == "dead-host":
+        ours = [Loss(row["host"], row["leads"], row["gaps"]) for row in line["rows"]]
         peers = [Loss(row["host"], **row["peer"]) for row in line["rows"]]
-        return line | {
-            "peer_gap_s": max((each.gap_s for each in peers if not each.leads), default=None),
-            "peer_leader_gap_s": max((each.gap_s for each in peers if each.leads), default=None),
-            "api_gap_s": max(row["gaps"][API] for row in line["rows"]),
-            "peer_api_gap_s": max(each.gaps[API] for each in peers),
-        }
+        return line | summary(ours) | {f"peer_{name}": gap for name, gap in summary(peers).items()}
     return line
 
 

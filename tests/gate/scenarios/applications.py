@@ -7,6 +7,9 @@ from tests.support.cluster import dead_host, lived_in
 from tests.support.cluster.lived_in import Outcome
 from tests.support.cluster.operator import Operator
 
+MAX_GAP_AFTER_DEATH_S = 25.0
+"""DNS stops using the dead host after about 15 s. A write that began just before that fails 5 s later."""
+
 
 def _check(outcome: Outcome, *, planned: bool) -> None:
     assert not outcome.needed_a_person, outcome.problem
@@ -30,7 +33,9 @@ def through_a_rolling_reboot(operator: Operator) -> None:
 
 def through_the_death_of_the_leading_host(operator: Operator) -> None:
     dead_host.lead_everything(operator, operator.first)
-    _check(lived_in.death(operator, operator.first), planned=False)
+    outcome = lived_in.death(operator, operator.first)
+    _check(outcome, planned=False)
+    assert outcome.longest_gap_s < MAX_GAP_AFTER_DEATH_S
 
 
 def through_a_power_loss(operator: Operator) -> None:

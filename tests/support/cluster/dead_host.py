@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import json
+import statistics
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from tests.lab import Host, LabError, say, until
@@ -22,7 +25,9 @@ CLEAN_S = 8.0
 """A dead pod that still gets a fifth of the connections goes unnoticed for this long once in a thousand times."""
 TIMEOUT_S = 600.0
 API = "kubernetes"
-"""The name of the probe of the API's Service, which is reported but has no goal."""
+"""The name of the probe of the API's Service."""
+RETURN_WATCHED_S = 20.0
+"""How long the Services must have used a host again, without a break, before it counts as back."""
 
 
 @dataclass
@@ -37,6 +42,30 @@ class Loss:
     @property
     def gap_s(self) -> float:
         return max(gap for name, gap in self.gaps.items() if name != API)
+
+    @property
+    def api_gap_s(self) -> float:
+        return self.gaps[API]
+
+
+def worst_median(losses: Iterable[Loss], figure: Callable[[Loss], float]) -> float | None:
+    """Return the largest of the hosts' medians of a figure, or None without a loss."""
+    figures_by_host: defaultdict[str, list[float]] = defaultdict(list)
+    for loss in losses:
+        figures_by_host[loss.host].append(figure(loss))
+    return max(map(statistics.median, figures_by_host.values()), default=None)
+
+
+def summary(losses: Sequence[Loss]) -> dict[str, float | None]:
+    """Return the gaps of DNS and Services, and those of the API's Service. tests/bench/dead_host.py explains them."""
+    of_leader = [loss for loss in losses if loss.leads]
+    of_others = [loss for loss in losses if not loss.leads]
+    return {
+        "gap_s": worst_median(of_others, lambda loss: loss.gap_s),
+        "leader_gap_s": worst_median(of_leader, lambda loss: loss.gap_s),
+        "api_gap_s": worst_median(losses, lambda loss: loss.api_gap_s),
+        "follower_api_gap_s": worst_median(of_others, lambda loss: loss.api_gap_s),
+    }
 
 
 def deploy(operator: Operator) -> None:
@@ -219,35 +248,69 @@ def survive_first(operator: Operator) -> tuple[Loss, float]:
 
 
 def removals(operator: Operator) -> list[str]:
-    """Return, for each time that Kubefort took pods out of their Services, the name of their host."""
+    """Return, for each time that Kubefort took pods or an API server out of a Service, the name of their host."""
     shell = next(host for host in operator.control_planes if host.powered)
     events = map(json.loads, shell.run("kfctl", "events", "-o", "json", timeout=120).splitlines())
     return [each["host"] for each in events if each["reason"] == "EndpointsRemoved"]
 
 
+def is_in_services(operator: Operator, host: Host) -> bool:
+    """Return whether kube-proxy is told to use both the API server of a control-plane host and its pod of `deploy`."""
+    ready_endpoints = []
+    for endpoint_slice in operator.get("endpointslices")["items"]:
+        ready_endpoints += [endpoint for endpoint in endpoint_slice["endpoints"] if endpoint["conditions"]["ready"]]
+    has_api_server = any(endpoint["addresses"] == [host.address] for endpoint in ready_endpoints)
+    has_pod = any(endpoint.get("nodeName") == host.name for endpoint in ready_endpoints)
+    return has_api_server and has_pod
+
+
+def seconds_until_back(operator: Operator, host: Host, down_s: float) -> float:
+    """Pull the cable of a control-plane host for `down_s`, and return how long after that the Services missed it.
+
+    The host must not be the first one, which runs kubectl.
+    """
+    host.pull_cable()
+    time.sleep(down_s)
+    host.plug_cable()
+    plugged_at = time.monotonic()
+    missed_at = plugged_at
+    while time.monotonic() < missed_at + RETURN_WATCHED_S:
+        if not is_in_services(operator, host):
+            missed_at = time.monotonic()
+        assert missed_at < plugged_at + TIMEOUT_S, f"the Services do not use {host.name} again"
+        time.sleep(0.3)
+    return round(missed_at - plugged_at, 1)
+
+
 def false_alarms(operator: Operator) -> Iterator[tuple[str, Callable[[], str]]]:
     """Yield faults that leave every pod reachable. One returns the name of a host whose pods it does cut off, or ""."""
     worker = operator.workers[0]
+    control_plane = operator.control_planes[-1]
 
-    def stopped(*units: str) -> str:
-        worker.run("systemctl", "stop", *units)
+    def stopped(host: Host, *units: str) -> str:
+        host.run("systemctl", "stop", *units)
         time.sleep(15)
-        worker.run("systemctl", "start", *units)
+        host.run("systemctl", "start", *units)
         return ""
 
-    def frozen() -> str:
-        worker.run("systemctl", "kill", "--signal=STOP", "kubefort-agent", "kubelet")
+    def frozen(host: Host, *units: str) -> str:
+        host.run("systemctl", "kill", "--signal=STOP", *units)
         time.sleep(22)
-        worker.run("systemctl", "kill", "--signal=CONT", "kubefort-agent", "kubelet")
+        host.run("systemctl", "kill", "--signal=CONT", *units)
         return ""
 
-    def link_down() -> str:
+    def link_down(host: Host) -> str:
         for pause in (6.0, 6.3, 6.6):  # at different points between two keepalives
-            worker.pull_cable()
+            host.pull_cable()
             time.sleep(2)
-            worker.plug_cable()
+            host.plug_cable()
             time.sleep(pause)
         return ""
+
+    def frozen_leader() -> str:
+        """The next leader finds a host that has never connected to it."""
+        (leader,) = operator.leaders()
+        return frozen(leader, "kubefort-coordinator", "kubefort-agent", "kubelet")
 
     def port_blocked(sources: str) -> str:
         (leader,) = operator.leaders()
@@ -264,17 +327,20 @@ def false_alarms(operator: Operator) -> Iterator[tuple[str, Callable[[], str]]]:
         operator.lab.heal()
         return leader.name
 
-    yield "a stopped agent", lambda: stopped("kubefort-agent")
-    yield "a stopped kubelet", lambda: stopped("kubefort-agent", "kubelet")  # the agent would start it again
-    yield "a frozen agent and kubelet", frozen
-    yield "a link that is down for 2 s", link_down
+    yield "a stopped agent", partial(stopped, worker, "kubefort-agent")
+    # The agent would start the kubelet again.
+    yield "a stopped kubelet", partial(stopped, worker, "kubefort-agent", "kubelet")
+    yield "a frozen agent and kubelet", partial(frozen, worker, "kubefort-agent", "kubelet")
+    yield "a link that is down for 2 s", partial(link_down, worker)
+    yield "a control-plane host's link that is down for 2 s", partial(link_down, control_plane)
+    yield "a frozen leader, with its agent and kubelet", frozen_leader
     yield "a host that cannot reach the coordinator", lambda: port_blocked(f"ip saddr {worker.address}")
     yield "a coordinator that no host can reach", lambda: port_blocked("")
     yield "a coordinator whose host is cut off", partitioned
 
 
 def wrongly_removed(operator: Operator, fault: Callable[[], str]) -> int:
-    """Run a fault, wait until every pod is ready again, and count the hosts whose pods left their Services."""
+    """Run a fault, wait until every pod is ready again, and count how often a reachable host left a Service."""
     before = len(removals(operator))
     cut_off = fault()
     operator.retry("kfctl status is healthy", lambda: operator.first.run("kfctl", "status"), 300)
