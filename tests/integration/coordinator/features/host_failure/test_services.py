@@ -11,11 +11,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kubefort.model.settings.cluster import HostEntry
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.features.host_failure import api_servers, endpoint_slices, endpoints
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.host_failure import api_servers, dead_hosts, endpoint_slices, endpoints, witnesses
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
+from tests.support.coordinator.running import Running, arguments
+from tests.support.coordinator.world import LONG, World
 from tests.support.parity import sample
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually, free_ports, run_process
@@ -212,3 +216,136 @@ async def test_an_api_server_leaves_its_service_and_returns_by_itself_if_it_is_a
         while await etcd.get(live_key) == renewal:
             await asyncio.sleep(0.2)
         assert await api_service(api) == alone
+
+
+DEAD_HOST = "192.0.2.11"
+"""As long as LIVE, so that it can take its place in a value of etcd."""
+HOSTS = {"cp-1": LIVE, "dead": DEAD_HOST, "live": "192.0.2.12"}
+LEASES = "coordination.k8s.io/v1"
+
+
+@dataclass
+class Outage:
+    """A coordinator that uses the real control plane, and whose host "dead" has just been switched off.
+
+    `asked` has the names of the hosts for which each of its clients of the API was made.
+    """
+
+    world: World
+    control_plane: ControlPlane
+    asked: list[tuple[str, ...]]
+
+    def connect(self, coordinator: Coordinator) -> None:
+        def kubernetes(*hosts: str) -> KubernetesClient:
+            self.asked.append(hosts)
+            return self.control_plane.server.client_of("kubefort", "system:masters")
+
+        coordinator.kubernetes = kubernetes  # type: ignore[method-assign]
+        coordinator.etcd = lambda *hosts: self.control_plane.etcd()  # type: ignore[method-assign]
+
+    async def examine(self) -> None:
+        coordinator = self.world.coordinator
+        controller = dead_hosts.DeadHosts(coordinator, self.world.server.runner)
+        await controller.examine(coordinator.records.require_host("dead"))
+
+    async def is_pod_ready(self) -> bool:
+        pod = await self.control_plane.api.get("Pod", "web-dead", "shop")
+        assert pod is not None
+        return bool(pod["status"]["conditions"][0]["status"] == "True")
+
+
+@pytest.fixture
+async def outage(running: Running, control_plane: ControlPlane, monkeypatch: pytest.MonkeyPatch) -> Outage:
+    async def is_reachable(address: str) -> bool:
+        return address != DEAD_HOST
+
+    monkeypatch.setattr(dead_hosts, "is_reachable", is_reachable)
+    monkeypatch.setattr(dead_hosts, "REQUEST_TIMEOUT_S", LONG)
+    monkeypatch.setattr(endpoints, "NAMESPACE_S", LONG)
+    monkeypatch.setattr(witnesses, "REPORT_S", LONG)
+
+    api = control_plane.api
+    await create_shop(api)
+    node_status = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
+    await api.request("PATCH", "/api/v1/nodes/dead/status", node_status, "application/merge-patch+json")
+    with control_plane.controller_manager():
+        await wait_until_serving(api, "dead", "live")
+
+    entries = tuple(HostEntry(name, "control-plane") for name in HOSTS)
+    state = await running.start("bootstrap", arguments(entries))
+    for name, address in HOSTS.items():
+        await running.join(name, "control-plane", address=address, sees={DEAD_HOST: "gone"})
+    assert (await running.end(state.id)).status == "succeeded"
+    await running.world.host_named("dead").stop()
+    result = Outage(running.world, control_plane, asked=[])
+    result.connect(running.world.coordinator)
+    return result
+
+
+async def renew_manager_lease(api: KubernetesClient, renew_time: str) -> Object:
+    metadata = {"name": "kube-controller-manager", "namespace": "kube-system"}
+    spec = {"holderIdentity": "manager", "renewTime": renew_time}
+    return await api.apply({"apiVersion": LEASES, "kind": "Lease", "metadata": metadata, "spec": spec})
+
+
+async def test_a_controller_manager_that_renews_its_lease_is_left_to_write_the_slices(
+    outage: Outage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api = outage.control_plane.api
+    before = await published(api)
+    await renew_manager_lease(api, "2027-01-05T06:00:00.000000Z")
+    probe = witnesses.probe
+
+    async def probe_during_renewal(*probe_arguments: Any) -> witnesses.Testimony:
+        await renew_manager_lease(api, "2027-01-05T06:00:02.000000Z")
+        return await probe(*probe_arguments)
+
+    monkeypatch.setattr(witnesses, "probe", probe_during_renewal)
+    await outage.examine()
+    assert not await outage.is_pod_ready()
+    assert await published(api) == before
+
+
+async def test_a_new_leader_takes_a_dead_host_out_of_all_services_unless_a_witness_sees_it(outage: Outage) -> None:
+    world = outage.world
+    api = outage.control_plane.api
+    cluster = world.coordinator.records.require_cluster().cluster
+    dead_key = api_servers.lease_key(cluster, DEAD_HOST)
+    lease = await renew_manager_lease(api, "2027-01-05T06:00:00.000000Z")
+    alone = await eventually(lambda: api_service(api))
+    async with outage.control_plane.etcd() as etcd:
+        # Unlike a server's own key, this copy does not expire, so only the coordinator can have removed it.
+        live_value = await etcd.get(api_servers.lease_key(cluster, LIVE))
+        assert live_value is not None
+        await etcd.put(dead_key, live_value.replace(LIVE.encode(), DEAD_HOST.encode()))
+        await wait_for_both_servers(api)
+
+        world.host_named("live").sees[DEAD_HOST] = "alive"
+        await outage.examine()
+        assert await outage.is_pod_ready()
+        await wait_until_serving(api, "dead", "live")
+        assert await etcd.get(dead_key) is not None
+        world.host_named("live").sees[DEAD_HOST] = "gone"
+
+        survivors = [world.host_named("cp-1"), world.host_named("live")]
+        for host in survivors:
+            await host.stop()
+        await world.stop()
+        world.patch = outage.connect
+        await world.start()
+        world.coordinator.sessions.expect_reconnect()  # as a coordinator does when it takes over
+        outage.asked.clear()
+        world.start_controller("dead-hosts")
+        await world.until(lambda: bool(outage.asked))
+        assert outage.asked[0] == ("cp-1", "live")
+        for host in survivors:
+            host.start()
+
+        async def has_left() -> None:
+            assert await api_service(api) == alone
+
+        await wait_until_serving(api, "live")
+        await eventually(has_left)
+        assert await etcd.get(dead_key) is None
+    assert not await outage.is_pod_ready()
+    assert await api.get("Lease", "kube-controller-manager", "kube-system", LEASES) == lease
