@@ -198,10 +198,15 @@ class DeadHosts(Controller):
 
         self._dead[name] = leases.node_renew_time
         is_manager_working = endpoint_slices.is_manager_working(leases.manager, latest_leases.manager)
-        await asyncio.gather(
+        # If one half fails, the other must not outlast this examination, where nothing would cancel it.
+        outcomes = await asyncio.gather(
             self._remove_pods(api, name, testimony, removable, is_manager_working=is_manager_working),
             self._remove_api_server(api, host, testimony),
+            return_exceptions=True,
         )
+        for outcome in outcomes:
+            if outcome is not None:
+                raise outcome
         return AGAIN_S  # a pod that had to stay may have a replacement then
 
     async def _remove_pods(

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kubefort.errors import Unavailable
 from kubefort.model.settings.cluster import HostEntry
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -304,6 +305,21 @@ async def test_a_controller_manager_that_renews_its_lease_is_left_to_write_the_s
     await outage.examine()
     assert not await outage.is_pod_ready()
     assert await published(api) == before
+
+
+async def test_an_examination_ends_only_after_the_pods_are_marked_even_if_etcd_fails(
+    outage: Outage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> bool:
+        raise Unavailable("etcd has no leader")
+
+    monkeypatch.setattr(api_servers, "remove", fail)
+    recorded: list[str] = []
+    monkeypatch.setattr(dead_hosts.DeadHosts, "_record_removal", lambda _, name, *rest: recorded.append(name))
+    monkeypatch.setattr(endpoint_slices, "is_manager_working", lambda *leases: True)
+    with pytest.raises(Unavailable, match="etcd has no leader"):
+        await outage.examine()
+    assert recorded == ["dead"]
 
 
 async def test_a_new_leader_takes_a_dead_host_out_of_all_services_unless_a_witness_sees_it(outage: Outage) -> None:
