@@ -10,10 +10,14 @@ import asyncio
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
+from kubefort.errors import Unavailable
 from kubefort.model.document import Object
+from kubefort.system import log
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.paths import SERVICE_NAME
+
+LOG = log.get("dead-hosts")
 
 API_VERSION = "discovery.k8s.io/v1"
 AT_ONCE = 16
@@ -107,5 +111,8 @@ async def patch_unless_changed(
     try:
         await api.patch(kind, metadata["name"], guarded_patch, metadata["namespace"], api_version)
     except ApiError:  # its owner was faster, it is gone, or an admission policy protects it
+        return False
+    except Unavailable as error:  # a webhook that is down for one object must not keep others from being written
+        LOG.info("cannot change an object", kind=kind, name=metadata["name"], error=error.message)
         return False
     return True

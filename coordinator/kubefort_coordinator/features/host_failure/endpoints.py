@@ -12,11 +12,15 @@ from typing import NamedTuple
 
 from kubefort.errors import Unavailable
 from kubefort.model.document import Object
+from kubefort.system import log
 
+from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER, ApiError, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, SERVICE_NAME, object_path
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.util.fan_out import fan_out
+
+LOG = log.get("dead-hosts")
 
 REASON = "KubefortHostUnreachable"
 AT_ONCE = 16
@@ -112,7 +116,7 @@ def _has_endpoint_on(endpoint_slice: Object, node: str) -> bool:
 
 
 async def remove(api: KubernetesClient, pods: Sequence[Object], message: str, now: str) -> list[Object]:
-    """Mark pods not ready, and return those that had not changed since they were read. Raises Unavailable.
+    """Mark pods not ready, and return those for which that succeeded. One that has changed since it was read stays.
 
     `now` is the time in the API's format, such as "2027-01-05T06:00:00Z".
     """
@@ -128,6 +132,9 @@ async def remove(api: KubernetesClient, pods: Sequence[Object], message: str, no
             async with slots:
                 await api.request("PATCH", f"{path}/status?fieldManager={FIELD_MANAGER}", patch, _STRATEGIC)
         except ApiError:  # it has changed or is gone, or an admission policy protects it
+            return
+        except Unavailable as error:  # a webhook that is down for one pod must not hide which others were marked
+            LOG.info("cannot mark a pod not ready", pod=drain.full_name(pod), error=error.message)
             return
         marked.append(pod)
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from kubefort.model.reports.health import Life
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
-from kubefort_coordinator.features.host_failure import api_servers
+from kubefort_coordinator.core.clients.kubernetes.client import WebhookFailed
+from kubefort_coordinator.features.host_failure import api_servers, endpoints
 from kubefort_coordinator.features.host_failure.dead_hosts import blocker, is_agreed
 from kubefort_coordinator.features.host_failure.endpoint_slices import ManagerLease, is_manager_working
 from kubefort_coordinator.features.host_failure.endpoints import removable
@@ -120,3 +122,22 @@ def test_an_api_server_is_removed_only_if_its_key_can_go_and_would_return(cluste
 def test_the_key_of_an_api_server_follows_the_prefix_and_the_spelling_of_kubernetes() -> None:
     cluster = with_api_server_flag("etcd-prefix", "/shop/")
     assert api_servers.lease_key(cluster, "2001:DB8:0::1") == "/shop/masterleases/2001:db8::1"
+
+
+async def test_a_webhook_that_is_down_for_one_pod_does_not_hide_that_another_was_marked() -> None:
+    pods = [{"metadata": {"namespace": name, "name": "web", "resourceVersion": "1"}} for name in ("guarded", "shop")]
+    api = AsyncMock()
+    api.request.side_effect = [WebhookFailed("failed calling webhook"), {}]
+    assert await endpoints.remove(api, pods, "it is dead", "2027-01-05T06:00:00Z") == pods[1:]
+
+
+async def test_a_webhook_that_is_down_for_endpoints_does_not_keep_an_api_server_in_the_slice() -> None:
+    addresses = ("192.0.2.1", "192.0.2.2")
+    metadata = {"namespace": "default", "name": "kubernetes", "resourceVersion": "1"}
+    api = AsyncMock()
+    api.get.side_effect = [
+        {"metadata": metadata, "subsets": [{"addresses": [{"ip": address} for address in addresses]}]},
+        {"metadata": metadata, "endpoints": [{"addresses": [address]} for address in addresses]},
+    ]
+    api.patch.side_effect = [WebhookFailed("failed calling webhook"), {}]
+    assert await api_servers.remove(api, AsyncMock(), Cluster("v1.36.2"), addresses[0], addresses[1:])
