@@ -32,6 +32,7 @@ def through_a_rolling_reboot(operator: Operator) -> None:
 
 
 def through_the_death_of_the_leading_host(operator: Operator) -> None:
+    dead_host.move_dns_to(operator, operator.first)  # otherwise the applications notice nothing
     dead_host.lead_everything(operator, operator.first)
     outcome = lived_in.death(operator, operator.first)
     _check(outcome, planned=False)

@@ -89,6 +89,18 @@ def dns_nodes(operator: Operator) -> list[str]:
     return ready_nodes(operator, "--namespace=kube-system", "--selector=k8s-app=kube-dns")
 
 
+def move_dns_to(operator: Operator, host: Host) -> None:
+    """Replace a CoreDNS pod with one on `host`, unless it has one."""
+    if host.name in dns_nodes(operator):
+        return
+    others = [other.name for other in operator.hosts if other != host]
+    pod = operator.get("pods", "--namespace=kube-system", "--selector=k8s-app=kube-dns")["items"][0]
+    operator.kubectl("cordon", *others)
+    operator.kubectl("delete", "pod", pod["metadata"]["name"], "--namespace=kube-system", timeout=120)
+    operator.retry(f"CoreDNS runs on {host.name}", lambda: host.name in dns_nodes(operator), 120)
+    operator.kubectl("uncordon", *others)
+
+
 def settle(operator: Operator) -> None:
     """Wait until each host has a ready pod of the Deployment, and two hosts have one of CoreDNS."""
     names, selector = {host.name for host in operator.hosts}, f"--selector=app={services.NAME}"
