@@ -33,6 +33,7 @@ class AgentSession:
     Attributes:
         connected_at: When the agent last connected, in monotonic seconds.
         disconnected_at: When the agent last disconnected, in monotonic seconds.
+        found_dead_at: When other hosts last agreed that the host is dead, in monotonic seconds.
         last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
         latest_time: The latest time that the host's clock has shown in a report; see features.certificates.clock.
         set_back_to: The time that the host's clock showed after it was last set back.
@@ -50,6 +51,7 @@ class AgentSession:
 
     disconnected_at: float
     connected_at: float = -math.inf
+    found_dead_at: float = -math.inf
     connections: int = 0
     last_seen: float = 0.0
     latest_time: float = 0.0
@@ -156,9 +158,15 @@ class AgentSessions:
         """Note that all agents reconnect, as they do when the leader or the number of coordinators changes."""
         self.reconnect_began = time.monotonic()
 
+    def found_dead(self, host: str) -> None:
+        """Note that other hosts agree that a host is dead, so that nothing waits for its agent to reconnect."""
+        self.session(host).found_dead_at = time.monotonic()
+
     def is_reconnecting(self, host: str) -> bool:
         """Return whether an agent has yet to report after `expect_reconnect`, for at most PLANNED_RECONNECT_S."""
         session = self.session(host)
+        if session.found_dead_at > self.reconnect_began:
+            return False
         is_back = session.connected_at >= self.reconnect_began and session.is_current
         return not is_back and time.monotonic() - self.reconnect_began < PLANNED_RECONNECT_S
 

@@ -197,6 +197,7 @@ class DeadHosts(Controller):
             return RETRY_S
 
         self._dead[name] = leases.node_renew_time
+        self._coordinator.sessions.found_dead(name)
         is_manager_working = endpoint_slices.is_manager_working(leases.manager, latest_leases.manager)
         # If one half fails, the other must not outlast this examination, where nothing would cancel it.
         outcomes = await asyncio.gather(

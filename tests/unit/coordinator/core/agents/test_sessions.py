@@ -72,3 +72,13 @@ async def test_host_that_drops_packets_is_unreachable(monkeypatch: pytest.Monkey
             client.setblocking(False)
             client.connect_ex(full.getsockname())
         assert not await is_reachable("127.0.0.1")
+
+
+def test_a_new_leader_does_not_wait_for_the_agent_of_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kubefort_coordinator.core.agents.sessions.PLANNED_RECONNECT_S", 3600.0)
+    sessions = AgentSessions(Notifier())
+    sessions.expect_reconnect()
+    sessions.found_dead("cp1")
+    assert (sessions.is_reconnecting("cp1"), sessions.is_reconnecting("cp2")) == (False, True)
+    sessions.expect_reconnect()
+    assert sessions.is_reconnecting("cp1"), "it may have returned since"
