@@ -159,6 +159,13 @@ class Clients:
         """Return, for each probe, when each attempt after `since` began and whether it succeeded."""
         return {name: [(at, ok) for at, _, ok in [*each] if at >= since] for name, each in self._results.items()}
 
+    def failures(self, since: float) -> dict[str, list[float]]:
+        """Return, for each probe, how many seconds after `since` each of its failed attempts began."""
+        seconds_by_probe = {}
+        for name, attempts in self.attempts(since).items():
+            seconds_by_probe[name] = [round(began - since, 1) for began, is_ok in attempts if not is_ok]
+        return seconds_by_probe
+
     def gaps(self, since: float) -> dict[str, float]:
         ends = {name: [end for _, end, ok in [*results] if not ok] for name, results in self._results.items()}
         return {name: round(max([since, *failed]) - since, 1) for name, failed in ends.items()}
@@ -226,7 +233,8 @@ def cut(operator: Operator, host: Host, *, kubefort: bool = True) -> Loss:
         answered = thread.submit(_kfctl_answers, shell) if kubefort else None
         clients.wait_clean(begin)
         loss.gaps, loss.kfctl_gap_s = clients.gaps(begin), round(answered.result() - begin, 1) if answered else None
-    say(str(loss))
+        failures = clients.failures(begin)
+    say(f"{loss}; the failed attempts began after {failures}")
     return loss
 
 
