@@ -8,7 +8,8 @@ cp3 and cp1 lose power in every round, and the others only in the first. A gap i
     api_gap_s: The same for the `kubernetes` Service and the worst host; follower_api_gap_s leaves out cp1.
     kfctl_gap_s: Until `kfctl status` answers on another control-plane host, at worst.
     wrongly_removed: How often Kubefort took reachable pods or API servers out of a Service, in faults of other kinds.
-    back_s: From the return of cp3's link, after 4 or 8 s, until Services use its pod and its API server, at worst.
+    api_back_s: From the return of cp3's link, after 4 or 8 s, until its API server is in its Service, at worst.
+    pod_back_s: The same for its pod.
 
 Environment:
     BENCH_ROUNDS: Number of rounds (default 3).
@@ -39,7 +40,7 @@ class Measured(NamedTuple):
 
     losses: list[Loss]
     wrongly_removed: dict[str, int]
-    back_s: dict[int, float]
+    back_s: dict[int, dict[str, float]]
 
 
 def losses(operator: Operator, *, kubefort: bool) -> list[Loss]:
@@ -56,7 +57,7 @@ def losses(operator: Operator, *, kubefort: bool) -> list[Loss]:
     return results
 
 
-def returning_links(operator: Operator) -> dict[int, float]:
+def returning_links(operator: Operator) -> dict[int, dict[str, float]]:
     back_s = {}
     for down_s in LINK_DOWN_S:
         dead_host.lead_everything(operator, operator.first)
@@ -113,7 +114,8 @@ def main() -> int:
         **dead_host.summary(ours.losses),
         "kfctl_gap_s": max(loss.kfctl_gap_s or 0.0 for loss in ours.losses),
         "wrongly_removed": sum(ours.wrongly_removed.values()),
-        "back_s": max(ours.back_s.values()),
+        "api_back_s": max(back_s["api_server"] for back_s in ours.back_s.values()),
+        "pod_back_s": max(back_s["pod"] for back_s in ours.back_s.values()),
     }
     details = {"faults": ours.wrongly_removed, "links": ours.back_s, "rows": rows, "version": CURRENT}
     print(json.dumps(line | details))

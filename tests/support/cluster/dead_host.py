@@ -274,32 +274,35 @@ def removals(operator: Operator) -> list[str]:
     return [each["host"] for each in events if each["reason"] == "EndpointsRemoved"]
 
 
-def is_in_services(operator: Operator, host: Host) -> bool:
-    """Return whether kube-proxy is told to use both the API server of a control-plane host and its pod of `deploy`."""
+def missing_from_services(operator: Operator, host: Host) -> list[str]:
+    """Return which of a control-plane host's "api_server" and "pod" (of `deploy`) kube-proxy is told not to use."""
     ready_endpoints = []
     for endpoint_slice in operator.get("endpointslices")["items"]:
         ready_endpoints += [endpoint for endpoint in endpoint_slice["endpoints"] if endpoint["conditions"]["ready"]]
-    has_api_server = any(endpoint["addresses"] == [host.address] for endpoint in ready_endpoints)
-    has_pod = any(endpoint.get("nodeName") == host.name for endpoint in ready_endpoints)
-    return has_api_server and has_pod
+    missing = []
+    if not any(endpoint["addresses"] == [host.address] for endpoint in ready_endpoints):
+        missing.append("api_server")
+    if not any(endpoint.get("nodeName") == host.name for endpoint in ready_endpoints):
+        missing.append("pod")
+    return missing
 
 
-def seconds_until_back(operator: Operator, host: Host, down_s: float) -> float:
-    """Pull the cable of a control-plane host for `down_s`, and return how long after that the Services missed it.
+def seconds_until_back(operator: Operator, host: Host, down_s: float) -> dict[str, float]:
+    """Pull the cable of a control-plane host for `down_s`. Return how long after that each part was last missing.
 
-    The host must not be the first one, which runs kubectl.
+    The parts are those of `missing_from_services`. The host must not be the first one, which runs kubectl.
     """
     host.pull_cable()
     time.sleep(down_s)
     host.plug_cable()
     plugged_at = time.monotonic()
-    missed_at = plugged_at
-    while time.monotonic() < missed_at + RETURN_WATCHED_S:
-        if not is_in_services(operator, host):
-            missed_at = time.monotonic()
-        assert missed_at < plugged_at + TIMEOUT_S, f"the Services do not use {host.name} again"
+    back_s = {"api_server": 0.0, "pod": 0.0}
+    while time.monotonic() - plugged_at < max(back_s.values()) + RETURN_WATCHED_S:
+        for part in missing_from_services(operator, host):
+            back_s[part] = round(time.monotonic() - plugged_at, 1)
+            assert back_s[part] < TIMEOUT_S, f"the {part} of {host.name} has not returned to its Service"
         time.sleep(0.3)
-    return round(missed_at - plugged_at, 1)
+    return back_s
 
 
 def false_alarms(operator: Operator) -> Iterator[tuple[str, Callable[[], str]]]:

@@ -33,11 +33,12 @@ def recorded(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     for name in ("BENCH_ONLY", "BENCH_ROUNDS"):
         monkeypatch.delenv(name, raising=False)
     bootstrapped = {"ours": 61.0, "cpu_s": 110.0, "without_probe_s": 60.0, "floor_s": 30.0}
+    back_s = {4: {"api_server": 6.0, "pod": 9.0}}
     usage = {"cp1": 85.0, "w1": 65.0}
     fakes: list[tuple[object, str, Any]] = [
         (upgrade, "ours", lambda _: upgrade.Result(200.0, 1, {"api": 1000, "dns": 500}, {"api": 0, "dns": 2}, 0, 0, 2)),
         (upgrade, "peer", lambda: upgrade.Result(600.0, 1, {"api": 9000}, {"api": 1200}, 0, 0, 2)),
-        (dead_host, "measure_kubefort", lambda: dead_host.Measured(losses(8.0, 31.0), {"fault": 0}, {4: 9.0})),
+        (dead_host, "measure_kubefort", lambda: dead_host.Measured(losses(8.0, 31.0), {"fault": 0}, back_s)),
         (dead_host, "measure_kubeadm", lambda: losses(50.0, 70.0)),
         (blackout, "measure_kubefort", lambda _: {"static-pod": [blackout.Recovery(26.0, 40.0)]}),
         (blackout, "measure_kubeadm", lambda _: [blackout.Recovery(25.0, 60.0)]),
