@@ -389,7 +389,8 @@ async def test_pods_that_exceed_a_page_are_all_drained_and_taken_out_of_services
     ]
     header = {"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4"}
     await api.apply({**header, "metadata": {"name": "web", "namespace": "large"}, "endpoints": endpoints})
-    assert await removable_on(api, "crowded", ()) == pods[-1:]
+    removable = await removable_on(api, "crowded", ())
+    assert removable.pods == pods[-1:]
 
 
 async def test_pace_of_kube_proxy_ends_with_the_next_install_and_replaces_no_pod(
