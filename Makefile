@@ -76,12 +76,15 @@ pins: $(READY) ## Record the hashes of the versions in packaging/requirements.tx
 	@$(BIN)/uv pip compile --quiet --no-deps --no-annotate --generate-hashes --custom-compile-command 'make pins' \
 		packaging/requirements.txt --output-file packaging/wheels.txt
 
-.PHONY: packages deb repo
-packages: $(BIN)/nfpm ## Build the .deb and .rpm packages and their SBOMs into dist/, for amd64 and arm64
+.PHONY: packages deb wheel repo
+packages: $(BIN)/nfpm ## Build into dist/ the .deb and .rpm packages and their SBOMs, for amd64 and arm64, and kfctl's wheel
 	@$(PYTHON) packaging/build.py
 
 deb: $(BIN)/nfpm ## Build only the .deb for this machine, which the tests and the demo install
 	@$(PYTHON) packaging/build.py --native-deb
+
+wheel: $(READY) ## Build only kfctl's wheel, into build/wheel
+	@$(PYTHON) packaging/kfctl_wheel.py
 
 repo: packages ## Make signed apt and dnf repositories in build/repo; variable: KUBEFORT_SIGNING_KEY
 	@sh packaging/apt-needs gpg=gnupg gpg-agent=gnupg apt-ftparchive=apt-utils rpmsign=rpm createrepo_c=createrepo-c

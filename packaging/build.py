@@ -1,4 +1,4 @@
-"""Build the packages into dist/: a .deb, an .rpm and an SBOM for each architecture, and SHA256SUMS.
+"""Build the packages into dist/: a .deb, an .rpm and an SBOM for each architecture, kfctl's wheel, and SHA256SUMS.
 
 `python packaging/build.py --native-deb` builds only the .deb for this machine, which is all that the lab needs.
 
@@ -28,6 +28,7 @@ from kubefort.system import files
 from kubefort.system.process import run
 
 import interpreter
+import kfctl_wheel
 import sbom
 from pages import manual
 
@@ -46,7 +47,6 @@ LAUNCHERS = {
 }
 PAGE = "kfctl/dashboard/static"
 """The only data files. They are installed next to the place at which their package's modules appear."""
-NOT_INSTALLED = shutil.ignore_patterns("__pycache__", "*.pyi", "*.proto", "py.typed", ".*")
 
 
 def launcher(module: str) -> str:
@@ -60,7 +60,7 @@ def compressed(source: str) -> bytes:
 
 async def stage_modules(python: Path) -> None:
     for source in MODULES:
-        shutil.copytree(TOP / source, STAGE / "sources" / Path(source).name, ignore=NOT_INSTALLED)
+        shutil.copytree(TOP / source, STAGE / "sources" / Path(source).name, ignore=kfctl_wheel.NOT_INSTALLED)
     (STAGE / "sources" / PAGE).rename(STAGE / "page")
     for directory in (STAGE / "page").glob("**/"):
         directory.chmod(0o755)  # copytree keeps the modes of the checkout, which depend on its umask
@@ -123,7 +123,7 @@ async def build_for(machine: str, kinds: Sequence[str], epoch: int) -> list[Path
     return [*await asyncio.gather(*(pack(kind, environment) for kind in kinds)), described]
 
 
-async def build(machines: Sequence[str], kinds: Sequence[str]) -> list[Path]:
+async def build(machines: Sequence[str], kinds: Sequence[str], *, with_wheel: bool = False) -> list[Path]:
     """Build packages of these kinds ("deb", "rpm") for these architectures (`uname -m`), and return the files."""
     if platform.machine() not in MACHINES:
         raise KubefortError(f"cannot build packages on {platform.machine()}; supported: {', '.join(MACHINES)}")
@@ -135,6 +135,8 @@ async def build(machines: Sequence[str], kinds: Sequence[str]) -> list[Path]:
     await stage_modules(native.tree / "bin/python")
     stage_documents()
     built = [path for machine in machines for path in await build_for(machine, kinds, epoch)]
+    if with_wheel:
+        built.append(await kfctl_wheel.build(DIST))
     files.write(DIST / "SHA256SUMS", "".join(f"{files.sha256(path)}  {path.name}\n" for path in built))
     return built
 
@@ -142,9 +144,12 @@ async def build(machines: Sequence[str], kinds: Sequence[str]) -> list[Path]:
 def main() -> None:
     parser = argparse.ArgumentParser(description="Build the packages into dist/.")
     parser.add_argument("--native-deb", action="store_true", help="build only the .deb for this machine")
-    wanted = ([platform.machine()], ["deb"]) if parser.parse_args().native_deb else (list(MACHINES), ["deb", "rpm"])
+    if parser.parse_args().native_deb:
+        work = build([platform.machine()], ["deb"])
+    else:
+        work = build(list(MACHINES), ["deb", "rpm"], with_wheel=True)
     try:
-        built = asyncio.run(build(*wanted))
+        built = asyncio.run(work)
     except KubefortError as error:
         sys.exit(f"packages: {error}")
     for path in built:

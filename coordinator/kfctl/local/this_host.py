@@ -215,10 +215,16 @@ async def check_address(text: str) -> str:
     raise InvalidInput(f"{text} is not an address of this host", hint)
 
 
+def _memory_bytes() -> int:
+    """Return the size of this host's memory, or 0 if it is unknown."""
+    for line in _read("/proc/meminfo").splitlines():
+        if line.startswith("MemTotal:"):
+            return int(line.split()[1]) * 1024
+    return 0
+
+
 async def facts(address: str) -> Facts:
     """Collect the facts about this host that are sent to the coordinator during enrolment."""
-    import psutil  # most commands do not need it
-
     release = dict(line.split("=", 1) for line in _read("/etc/os-release").splitlines() if "=" in line)
     system = os.uname()
     return Facts(
@@ -231,7 +237,7 @@ async def facts(address: str) -> Facts:
         kernel=system.release,
         architecture=system.machine,
         cpus=os.cpu_count() or 0,
-        memory=psutil.virtual_memory().total,
+        memory=_memory_bytes(),
         cgroup_version=2 if Path("/sys/fs/cgroup/cgroup.controllers").exists() else 1,
         time=time.time(),
     )

@@ -1,0 +1,28 @@
+"""Build kfctl's wheel, and install it as a user would."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from tests.lab.shell import run
+from tests.support.paths import REPOSITORY
+
+
+def build_wheel(directory: Path) -> Path:
+    """Build the wheel from the working tree into `directory`, and return its path. This takes about a second."""
+    output = run(sys.executable, REPOSITORY / "packaging/kfctl_wheel.py", directory, timeout=300)
+    return Path(output.strip())
+
+
+def install_wheel(wheel: Path, environment: Path) -> Path:
+    """Create a virtual environment with only the wheel and its dependencies, and return the path of its kfctl.
+
+    The dependencies have the versions that the packages ship. Other users can run the result if they can read the
+    parents of `environment`.
+    """
+    run(sys.executable, "-m", "venv", "--without-pip", environment, timeout=120)
+    pip = (sys.executable, "-m", "pip", "--python", environment / "bin/python", "--disable-pip-version-check")
+    pins = REPOSITORY / "packaging/requirements.txt"
+    run(*pip, "install", "--quiet", "--no-compile", "--only-binary=:all:", "--constraint", pins, wheel, timeout=600)
+    return environment / "bin/kfctl"
