@@ -71,6 +71,7 @@ nav:
       - tasks/power.md
       - tasks/fencing.md
       - tasks/change-settings.md
+      - tasks/laptop.md
       - tasks/automation.md
       - tasks/files.md
       - tasks/addons.md

@@ -36,6 +36,16 @@ def every_release_is_supported() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def no_own_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep kfctl away from the clusters of the person who runs the tests."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_CONFIG_HOME", str(tmp_path_factory.mktemp("config")))
+        patch.delenv("KUBEFORT_CONTEXT", raising=False)
+        patch.delenv("KUBEFORT_CONFIG", raising=False)
+        yield
+
+
 def pytest_configure(config: pytest.Config) -> None:
     # pytest captures stderr during tests, but not this duplicate.
     config.stash[_stderr] = os.dup(sys.__stderr__.fileno() if sys.__stderr__ else 2)

@@ -14,6 +14,7 @@ from pathlib import Path
 import click
 from kubefort.system import paths
 
+from kfctl.cli import contexts
 from kfctl.cli.lazy_group import LazyGroup
 
 # Heading -> command -> summary. The summaries repeat the docstrings so that `kfctl --help` imports no command.
@@ -72,29 +73,49 @@ SECTIONS = {
 }
 
 
+def _choose_configuration(ctx: click.Context) -> None:
+    """Give the command that is about to run its configuration, and name the cluster if the command may change it."""
+    root = ctx.find_root()
+    command = ctx.command_path.removeprefix(f"{root.command_path} ")
+    flags = contexts.ConfigFlags(root.params["context"], root.params["kfctl_config"])
+    chosen = contexts.choose(flags, command, ctx.params)
+    if chosen is None:
+        return
+    ctx.obj = chosen.path  # commands receive it with click.pass_obj
+    all_commands = tuple(name for section in SECTIONS.values() for name in section)
+    root.with_resource(contexts.using(chosen._replace(commands=all_commands)))
+    changes_cluster = "dry_run" in ctx.params and command not in contexts.FOR_NEW_ACCESS  # see options.mutating
+    if changes_cluster and chosen.is_one_of_several:
+        click.echo(f"Cluster: {chosen.label}", err=True)
+
+
 @click.group(
     cls=LazyGroup,
     sections=SECTIONS,
+    before_command=_choose_configuration,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120},
     epilog='Run "kfctl COMMAND --help" for more information about a command.',
 )
 @click.option(
+    "--context",
+    metavar="NAME",
+    shell_complete=lambda _context, _option, prefix: [name for name in contexts.names() if name.startswith(prefix)],
+    help="Cluster to use, by the name of its configuration ~/.config/kubefort/NAME.json. Defaults to KUBEFORT_CONTEXT, "
+    "then to the host's own cluster for root, then to the only context.",
+)
+@click.option(
     "--kfctl-config",
     type=click.Path(path_type=Path, dir_okay=False),
-    default=paths.OPERATOR_CONFIG,
-    envvar="KUBEFORT_CONFIG",
-    show_default=True,
-    show_envvar=True,
-    help="File with the coordinator's address and your client certificate. `kfctl init` creates it.",
+    help="File with the coordinator's address and your client certificate, instead of a context. Defaults to "
+    f"KUBEFORT_CONFIG. `kfctl init` creates {paths.OPERATOR_CONFIG}.",
 )
-@click.pass_context
-def cli(ctx: click.Context, kfctl_config: Path) -> None:
+def cli(context: str | None, kfctl_config: Path | None) -> None:
     """Create and operate highly available Kubernetes clusters on Linux hosts.
 
     kfctl sends requests to the coordinator, a service that stores the cluster's desired state and rolls out changes. An
     agent on every host applies that state and repairs drift.
     """
-    ctx.obj = kfctl_config  # commands receive it with click.pass_obj
+    # _choose_configuration reads the flags, once the command and its arguments are known.
 
 
 def main() -> None:

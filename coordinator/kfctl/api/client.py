@@ -9,9 +9,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from pathlib import Path
 from typing import Any, TypeVar
 
+import click
 import grpc
 import grpc.aio
 import msgspec
+from kubefort import __version__
 from kubefort.diagnosis import host_rows
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import bounds, document
@@ -26,6 +28,7 @@ from kubefort.model.reports import fleet
 from kubefort.model.reports.etcd_status import EtcdStatus
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.power import PowerReading
+from kubefort.model.text import printable
 from kubefort.pki import identity
 from kubefort.pki.enrolment_state import unless_clock_is_wrong
 from kubefort.v1 import control_pb2 as wire
@@ -46,6 +49,8 @@ START_TIMEOUT_S = 90.0
 COPY_TIMEOUT_S = 900.0
 TRUST_TIMEOUT_S = 5.0
 FLEET_CA_ROTATION = "rotate-fleet-ca"
+_WARNED_ABOUT_VERSION = "kfctl.warned_about_version"
+_MAX_VERSION_LENGTH = 64
 _MAX_NAMES_PER_REQUEST = 1000
 _MAX_AUDIT_ENTRIES_PER_PAGE = 1000
 _LOG_BATCH_LIMIT = bounds.Limit(items=1 << 16)
@@ -75,7 +80,7 @@ def _connection_error(details: str, address: str) -> Unavailable:
             return UntrustedServer(
                 f"cannot verify the coordinator at {address}: its certificate is not signed by the expected CA",
                 "if the fleet CA was rotated or the cluster was recreated, get new credentials: run `kfctl init` "
-                "on the coordinator's host, or `kfctl operator request` with a new KUBEFORT_CONFIG elsewhere; "
+                "on the coordinator's host, or elsewhere remove the configuration and run `kfctl operator request`; "
                 "for an agent, run `kfctl node readmit HOST`",
             )
         reason = "its certificate is expired or not yet valid; check this host's clock with `date`"
@@ -96,6 +101,23 @@ def _connection_error(details: str, address: str) -> Unavailable:
 
 def _lists_several_coordinators(address: str) -> bool:
     return "," in address
+
+
+def _warn_about_other_version(coordinator_version: str) -> None:
+    """Warn if the coordinator's version is known and is not kfctl's. A command that connects again warns only once."""
+    if not coordinator_version or coordinator_version == __version__:
+        return
+    command = click.get_current_context(silent=True)
+    if command is not None:
+        if command.meta.get(_WARNED_ABOUT_VERSION):
+            return
+        command.meta[_WARNED_ABOUT_VERSION] = True
+    version = printable(coordinator_version, _MAX_VERSION_LENGTH)
+    click.echo(
+        f"warning: kfctl has version {__version__}, but the coordinator has {version}; "
+        f"if a command fails or its output is incomplete, install kfctl {version}",
+        err=True,
+    )
 
 
 class Client:
@@ -138,12 +160,16 @@ class Client:
                 await self._channel.channel_ready()
 
     async def follow_fleet_ca(self) -> None:
-        """Update the configuration file if the fleet CA is rotated or has more coordinators, and reconnect with it."""
+        """Update the configuration file if the fleet CA is rotated or has more coordinators, and reconnect with it.
+
+        The same answer has the coordinator's version. If that differs from kfctl's, print a warning.
+        """
         if self._config is None:
             return
         answer = await self._fetch_trust()
         if answer is None:
             return
+        _warn_about_other_version(answer.version)
         updated = credentials.with_coordinators(self.operator, answer.coordinators, self._config)
         updated = await renewal.follow_rotation(updated, answer.trust, self.renew, self._config)
         if updated != self.operator:

@@ -20,6 +20,8 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 
+from kfctl.cli import contexts
+
 RENEW_BEFORE_S = 120 * 86400.0
 
 
@@ -145,15 +147,18 @@ def read(path: Path) -> Operator:
         raise Unavailable(
             f"operator configuration {path} not found",
             "run kfctl as root on a control-plane host (with one coordinator, the one that runs it), "
-            "or set KUBEFORT_CONFIG and run `kfctl operator request`",
+            "or get access from this machine with `kfctl --context NAME operator request`",
         ) from error
     except PermissionError as error:
-        raise InvalidInput(f"cannot read {path}: permission denied", "run as root (sudo kfctl ...)") from error
+        hint = "run as root (sudo kfctl ...), or get your own access with `kfctl --context NAME operator request`"
+        if contexts.is_remote():
+            hint = "make your user the owner of the file"
+        raise InvalidInput(f"cannot read {path}: permission denied", hint) from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise InvalidInput(
-            f"cannot parse {path}: {error}",
-            "remove the file and run `kfctl init` as root on a host that runs a coordinator, or copy it from there",
-        ) from error
+        hint = "remove the file and run `kfctl init` as root on a host that runs a coordinator, or copy it from there"
+        if contexts.is_remote():
+            hint = "remove the file and run `kfctl operator request`"
+        raise InvalidInput(f"cannot parse {path}: {error}", hint) from error
 
 
 def save(path: Path, operator: Operator) -> None:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import importlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import click
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.text import printable_lines
 
+from kfctl.cli import hints
 from kfctl.cli.exit_codes import FAILED, INTERRUPTED, UNREACHABLE
 
 _WATCH_HINT = "; an operation that has started keeps running. To follow it, run `kfctl operation watch`"
@@ -32,14 +34,38 @@ def _waits_for_operation(command: click.Command | None) -> bool:
     return any(parameter.name == "timeout" for parameter in command.params)
 
 
+def _with_hook(command: click.Command, hook: Callable[[click.Context], None]) -> click.Command:
+    """Return a copy of a command, or of a group and its commands, that calls `hook` after parsing the arguments."""
+    hooked = copy.copy(command)
+    if isinstance(hooked, click.Group):
+        hooked.commands = {name: _with_hook(subcommand, hook) for name, subcommand in hooked.commands.items()}
+        return hooked
+
+    def callback(**parameters: Any) -> Any:
+        hook(click.get_current_context())
+        assert command.callback is not None
+        return command.callback(**parameters)
+
+    hooked.callback = callback
+    return hooked
+
+
 class LazyGroup(click.Group):
     """A group whose subcommand NAME is the attribute `command` of the module `kfctl.commands.NAME`.
 
-    `sections` maps each heading of the help page to its commands and their summaries.
+    `sections` maps each heading of the help page to its commands and their summaries. `before_command` receives the
+    context of a command that is about to run; it is not called for --help or after a usage error.
     """
 
-    def __init__(self, *args: Any, sections: Mapping[str, Mapping[str, str]], **kwargs: Any) -> None:
+    def __init__(
+        self,
+        *args: Any,
+        sections: Mapping[str, Mapping[str, str]],
+        before_command: Callable[[click.Context], None],
+        **kwargs: Any,
+    ) -> None:
         super().__init__(*args, **kwargs)
+        self._before_command = before_command
         self.sections = sections
         self.summaries: dict[str, str] = {}
         for section in sections.values():
@@ -54,7 +80,7 @@ class LazyGroup(click.Group):
         module_name = cmd_name.replace("-", "_")
         command = importlib.import_module(f"kfctl.commands.{module_name}").command
         assert isinstance(command, click.Command)
-        return command
+        return _with_hook(command, self._before_command)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.summaries))
@@ -79,9 +105,9 @@ class LazyGroup(click.Group):
         try:
             return super().invoke(ctx)
         except KubefortError as error:
-            click.echo(f"error: {printable_lines(error.message)}", err=True)
+            hints.echo(f"error: {printable_lines(error.message)}", err=True)
             for line in printable_lines(error.hint).splitlines():
-                click.echo(f"  {line}", err=True)
+                hints.echo(f"  {line}", err=True)
             ctx.exit(UNREACHABLE if isinstance(error, Unavailable) else FAILED)
         except OSError as error:
             if error.errno == errno.EPIPE:  # The reader closed the pipe. Click exits silently.
@@ -89,7 +115,7 @@ class LazyGroup(click.Group):
             click.echo(f"error: {error.filename or ctx.invoked_subcommand}: {error.strerror or error}", err=True)
             ctx.exit(FAILED)
         except KeyboardInterrupt:
-            click.echo(f"\ninterrupted{self._interrupt_hint(ctx)}", err=True)
+            hints.echo(f"\ninterrupted{self._interrupt_hint(ctx)}", err=True)
             ctx.exit(INTERRUPTED)
 
     def _interrupt_hint(self, ctx: click.Context) -> str:

@@ -17,9 +17,9 @@ _force_option = click.option("--force", is_flag=True, help="Continue even if no 
 def command() -> None:
     """Manage who can use kfctl.
 
-    An operator authenticates to the coordinator with the client certificate in a kfctl.json file, and has one of three
-    roles. A viewer changes nothing and sees no secret. An operator also manages workers, upgrades and snapshots. An
-    admin can do everything.
+    An operator authenticates to the coordinator with the client certificate in a configuration file, and has one of
+    three roles. A viewer changes nothing and sees no secret. An operator also manages workers, upgrades and snapshots.
+    An admin can do everything.
     """
 
 
@@ -68,13 +68,14 @@ def list_operators(config: Path, output: Output) -> None:
 def request(config: Path, *, dry_run: bool, output: Output) -> None:
     """Create a private key and print a CSR for an admin to sign.
 
-    Run this command on your own machine. The key is saved next to the kfctl.json that `kfctl operator accept` will
-    write. Send the CSR, which is not secret, to an admin.
+    Run this command on your own machine. Send the CSR, which is not secret, to an admin. The key is saved next to the
+    configuration that `kfctl operator accept` will write, in ~/.config/kubefort. Give each cluster a name with
+    --context; without it, the first one is called default. An existing configuration is never overwritten.
 
     \b
     Examples:
-      # Ask for access
-      kfctl operator request > alice.csr
+      # Ask for access to a cluster, and call it prod on this machine
+      kfctl --context prod operator request > alice.csr
     """
     from kfctl.actions.access import operators
     from kfctl.output.formatting import print_result
@@ -121,9 +122,10 @@ def create(config: Path, *, name: str, role: str, csr: Path, dry_run: bool, outp
 @output_option
 @click.pass_obj
 def accept(config: Path, *, file: Path, dry_run: bool, output: Output) -> None:
-    """Write kfctl.json from the certificate that an admin issued.
+    """Write your configuration from the certificate that an admin issued.
 
-    FILE is the output of `kfctl operator create`. Run this command where you ran `kfctl operator request`.
+    FILE is the output of `kfctl operator create`. Run this command where you ran `kfctl operator request`, with the
+    same --context.
 
     \b
     Examples:

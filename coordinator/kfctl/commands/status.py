@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kfctl.cli import contexts, hints
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
 from kfctl.cli.options import Output, output_option, run
 
@@ -53,15 +54,15 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
         if missing_disks := local_missing_data():
             details = "; ".join(finding.message for finding in missing_disks)
             raise Unavailable(f"{error.message}; on this host, {details}", "run `kfctl doctor`") from error
-        if isinstance(error, Unavailable):
+        if isinstance(error, Unavailable) and not contexts.is_remote():
             raise _explain_unavailable(error) from error
         raise
     require_found(overview)
-    findings = with_local_missing_data(diagnose(overview))
+    findings = hints.findings_with_cluster(with_local_missing_data(diagnose(overview)))
     if output == "json":
         echo_json({"healthy": healthy(findings), "findings": findings, "overview": overview})
     else:
-        click.echo(page(overview, findings))
+        hints.echo(page(overview, findings))
     if not healthy(findings):
         context.exit(FAILED)
 

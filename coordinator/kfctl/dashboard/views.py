@@ -22,6 +22,7 @@ from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import replace
 
 from kfctl.api.client import UntrustedServer
+from kfctl.cli import hints
 from kfctl.dashboard import paging, rows, timeline
 from kfctl.dashboard.paging import Data, Params
 from kfctl.dashboard.source import CachedAnswer, DashboardSource
@@ -117,7 +118,8 @@ def _picture(source: DashboardSource, live: Overview) -> Picture:
     hosts.update(flagged)
 
     overview = replace(live, hosts=tuple(hosts.values()), other_hosts=(), health=health)
-    errors_first = sorted(diagnose(overview, advice=True), key=lambda finding: finding.severity != "error")
+    diagnosis = hints.findings_with_cluster(diagnose(overview, advice=True))
+    errors_first = sorted(diagnosis, key=lambda finding: finding.severity != "error")
     return Picture(source, overview, flagged, findings=errors_first, now=live.time)
 
 

@@ -19,6 +19,7 @@ from kubefort.system.process import CommandFailed, run
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.api.credentials import Operator
+from kfctl.cli import contexts
 from kfctl.local import this_host
 
 BINARY = "kubefort-coordinator"
@@ -61,8 +62,18 @@ def _fits(operator: Operator, address: str, ca_cert_hash: str, *, moved: bool) -
 
 
 def is_replica() -> bool:
-    """Return whether this host runs one of several coordinators, and the user may read its state."""
-    return os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
+    """Return whether this host runs one of the cluster's several coordinators, and the user may read its state."""
+    return not contexts.is_remote() and os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
+
+
+def is_only_coordinator() -> bool:
+    """Return whether this host runs the cluster's only coordinator, and the user may read its state."""
+    return not contexts.is_remote() and os.path.exists(paths.DATABASE)
+
+
+def is_root_on_coordinator() -> bool:
+    """Return whether kfctl runs as root on a host that has the state of one of the cluster's coordinators."""
+    return not contexts.is_remote() and os.geteuid() == 0 and paths.COORDINATOR.is_dir()
 
 
 async def _operator_of_replica(config: Path) -> Operator:

@@ -8,9 +8,13 @@ from kubefort.disks import Disks
 from kubefort.errors import Refused
 from kubefort.model.hosts.disks import MissingData
 
+from kfctl.cli import contexts
+
 
 def missing_data() -> tuple[str, dict[str, MissingData]]:
     """Return this host's name and its directories whose disks are missing (see kubefort.disks). Only root can tell."""
+    if contexts.is_remote():
+        return "", {}
     disks = Disks()
     host = next((record.host for record in disks.records.values()), "")
     missing = disks.missing() if os.geteuid() == 0 else {}

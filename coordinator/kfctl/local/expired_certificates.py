@@ -21,6 +21,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import files, paths
 
 from kfctl.api import credentials
+from kfctl.cli import contexts
 from kfctl.local import coordinator_setup
 from kfctl.local.enrolment import check_valid
 
@@ -29,7 +30,7 @@ _OPERATOR_CERTIFICATE_WARNING = datetime.timedelta(days=14)
 
 def problems(spec: NodeSpec | None, config: Path) -> Iterator[Finding]:
     """Yield the findings in the order in which to fix them. `spec` is the one stored on this host, if any."""
-    yield from _check_operator(config, spec.node.name if spec else "")
+    yield from operator_problems(config, spec.node.name if spec else "")
     yield from _check_agent()
     # A worker's agent renews the kubelet's certificates as soon as it can connect, so they need no fix of their own.
     if spec is not None and spec.is_control_plane:
@@ -41,7 +42,7 @@ def _clock_warning() -> str:
     return f"this host's clock shows {now} UTC; if that is wrong, correct the clock instead"
 
 
-def _check_operator(config: Path, host: str) -> Iterator[Finding]:
+def operator_problems(config: Path, host: str = "") -> Iterator[Finding]:
     """Report the operator certificate that kfctl uses if it has expired, or expires soon."""
     try:
         expires = credentials.load(config).identity.expires
@@ -56,12 +57,14 @@ def _check_operator(config: Path, host: str) -> Iterator[Finding]:
         detail = f"it is valid until {expires:%Y-%m-%d %H:%M} UTC"
         renew = fixes.script(f"rm {shlex.quote(str(config))} && kfctl init")
         todo = (fixes.by_hand("as root on a host that runs a coordinator", *renew, destructive=True),)
+        if contexts.is_remote():
+            todo = _new_operator_fixes(config, host)
         yield findings.OPERATOR_CERTIFICATE_EXPIRING.report(detail=detail, fixes=todo)
 
 
 def _new_operator_fixes(config: Path, host: str) -> Fixes:
     """Return how to replace an expired operator certificate. Root on a coordinator's host needs no other admin."""
-    if os.path.exists(paths.DATABASE):
+    if coordinator_setup.is_only_coordinator():
         config_flag = () if config == paths.OPERATOR_CONFIG else ("--kfctl-config", str(config))
         when = "issues a new certificate, and does not change the cluster"
         return (fixes.kfctl(*config_flag, "init", when=when, host=host),)

@@ -28,6 +28,7 @@ from kubefort.system import files, paths, tls
 from kubefort.system.reachability import is_reachable
 from kubefort.system.retry import within
 
+from kfctl.cli import contexts
 from kfctl.local import coordinator_setup, this_host
 from kfctl.local.enrolment import enrolled, stored_spec
 
@@ -80,7 +81,9 @@ class AddressResponse:
 
 
 async def local_state() -> LocalState:
-    """Read this host's files. Only root finds anything."""
+    """Read this host's files. Only root finds anything, and nothing about a remote cluster."""
+    if contexts.is_remote():
+        return LocalState("this machine")
     state = _kind_of_state()
     stored = None
     if state != "none":

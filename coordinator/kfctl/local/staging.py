@@ -16,6 +16,7 @@ from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.system import paths, untrusted_files
 
 from kfctl.api.client import Client
+from kfctl.cli import contexts
 from kfctl.local import this_host
 
 CHUNK = 2 << 20
@@ -75,6 +76,8 @@ async def readable(
 
 
 async def _leader_can_read(client: Client, directory: Path, names: list[str]) -> bool:
+    if contexts.is_remote():  # another site may use the same private addresses
+        return False
     if any(is_hidden(directory / name) for name in names):
         return False
     return await _leads_here(client)

@@ -22,6 +22,8 @@ from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import backoff, within
 
+from kfctl.cli import contexts
+
 NO_SUCH_UNIT = 5  # systemctl's exit code
 LOCK_TIMEOUT_S = 60.0
 _DISCARD_PORT = 9
@@ -30,7 +32,8 @@ _DOCUMENTATION_ADDRESSES = ("192.0.2.1", "2001:db8::1")
 
 
 def require_root(command: str) -> None:
-    """Raise Refused unless kfctl runs as root."""
+    """Raise Refused unless kfctl runs as root, and not for a remote cluster."""
+    contexts.require_local(command)
     if os.geteuid() != 0:
         raise Refused(f"`kfctl {command}` changes this host and must run as root", f"run `sudo kfctl {command}`")
 

@@ -12,6 +12,7 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
 
+from kfctl.cli import contexts, hints
 from kfctl.output.formatting import elapsed
 
 _SYMBOLS = {"pending": ("·", "dim"), "running": ("▶", "cyan"), "done": ("✔", "green"), "failed": ("✘", "red")}
@@ -25,16 +26,18 @@ class Live:
 
     def __init__(self) -> None:
         self._console = Console()
+        self._config = contexts.current()
         self._operation: OperationState | None = None
         self._live: rich.live.Live | None = None
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         if self._operation is None:
             return
-        yield _table(summarized(self._operation), console.height)
-        for phase in self._operation.phases:
-            if phase.warnings:
-                yield Text(printable_lines(phase.warnings), "yellow")
+        with contexts.using(self._config):  # Rich redraws in a thread of its own
+            table = _table(summarized(self._operation), console.height)
+            warnings = [_highlighted(phase.warnings) for phase in self._operation.phases if phase.warnings]
+        yield table
+        yield from warnings
 
     def state(self, operation: OperationState) -> None:
         self._operation = operation
@@ -47,11 +50,11 @@ class Live:
             self.close()
 
     def note(self, text: str) -> None:
-        self._console.print(Text(f"{time.strftime('%H:%M:%S')} {text}"))
+        self._console.print(Text(f"{time.strftime('%H:%M:%S')} {hints.with_cluster(text)}"))
 
     def result(self, text: str, **values: object) -> None:
         self.close()
-        self._console.print(Text(text), soft_wrap=True)
+        self._console.print(Text(hints.with_cluster(text)), soft_wrap=True)
 
     def close(self) -> None:
         if self._live is not None:
@@ -96,4 +99,8 @@ def _symbol(status: str) -> Text:
 def _waiting_note(phase: PhaseState) -> Text:
     is_waiting = phase.status == "running" and phase.waiting_for
     note = f"waiting for {phase.waiting_for}" if is_waiting else ""
-    return Text(printable_lines(note), "yellow")
+    return _highlighted(note)
+
+
+def _highlighted(text: str) -> Text:
+    return Text(hints.with_cluster(printable_lines(text)), "yellow")

@@ -111,6 +111,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     Attributes:
         failures: The error that each method returns, by method name.
         logs: The batches of log lines for each host, the same for every component.
+        version: The version of Kubefort that GetTrust reports. If it is None, that call fails.
     """
 
     join_address = "10.0.0.1"
@@ -130,6 +131,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     operation_id: str = "op-1"
     node: bool = False
     fleet_address: str = ""
+    version: str | None = None
 
     async def _note(self, name: str, request: Any, context: Any) -> None:
         self.asked.append((name, request))
@@ -310,7 +312,9 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         return fleet_pb2.RenewIdentityResponse(certificate=self.ca.sign(request.csr))
 
     async def GetTrust(self, request: Any, context: Any) -> Any:
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this fake does not rotate its CA")
+        if self.version is None:
+            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this fake does not rotate its CA")
+        return fleet_pb2.GetTrustResponse(trust=fleet_pb2.Trust(ca=self.ca.pem), version=self.version)
 
     def Holding(self, request: Any, context: Any) -> Any:
         raise NotImplementedError

@@ -63,7 +63,7 @@ def parse(words: list[str], *, may_be_a_name: bool) -> None:
     """
     words = [PLACEHOLDERS.get(word, word) for word in words]
     context = click.Context(cli, info_name="kfctl", **cli.context_settings)
-    if words[:1] == ["--kfctl-config"]:
+    if words[:1] in (["--kfctl-config"], ["--context"]):
         del words[:2]
     while isinstance(group := context.command, click.Group) and words and not words[0].startswith("-"):
         name, command, words = group.resolve_command(context, words)

@@ -13,6 +13,7 @@ from kubefort.system import files
 
 from kfctl.api import credentials
 from kfctl.api.client import Client
+from kfctl.cli import contexts
 
 
 class Grant(document.Document, frozen=True):
@@ -25,7 +26,7 @@ class Grant(document.Document, frozen=True):
 
 def key_file(config: Path) -> Path:
     """Return the file that holds the private key between `request` and `accept`."""
-    return config.absolute().with_name(f"{config.name}.key")
+    return config.absolute().with_name(f"{config.name}{contexts.KEY_SUFFIX}")
 
 
 def request(config: Path, *, dry_run: bool) -> str:
@@ -41,7 +42,7 @@ def request(config: Path, *, dry_run: bool) -> str:
                 files.make_directory(path.parent, 0o700)
             files.write(path, key, 0o600)
         except OSError as error:
-            hint = "set KUBEFORT_CONFIG to a file in a directory that you can write to"
+            hint = "set XDG_CONFIG_HOME to a directory that you can write to, or KUBEFORT_CONFIG to a file in one"
             raise InvalidInput(f"cannot write {path}: {error.strerror}", hint) from error
     return identity.new_csr(key, "operator")
 
@@ -76,8 +77,9 @@ def accept(config: Path, grant_file: Path, *, dry_run: bool) -> str:
 
 
 def _require_absent(config: Path) -> None:
-    if os.path.exists(config):
-        raise Refused(f"{config} already exists", "remove it, or set KUBEFORT_CONFIG to another file")
+    if os.path.lexists(config):
+        hint = "for another cluster, pass a new name with --context; to replace these credentials, remove the file"
+        raise Refused(f"{config} already exists", hint)
 
 
 def _read(path: Path) -> str:

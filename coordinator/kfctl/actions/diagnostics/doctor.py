@@ -26,6 +26,7 @@ from kfctl.actions.diagnostics import local_causes
 from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
 from kfctl.actions.recovery import cluster_view, full_etcd, leaderless, moved_hosts
 from kfctl.api.client import connect
+from kfctl.cli import contexts, hints
 from kfctl.cli.host_options import require_found
 from kfctl.local import damaged_files, expired_certificates, full_disks, probes
 from kfctl.local.enrolment import lost_address, stored_spec
@@ -59,12 +60,14 @@ async def examine(
         if not quiet:
             _print_coverage(overview)
 
-    return local_causes.combine(about_cluster, about_host=await examine_host(config))
+    return hints.findings_with_cluster(local_causes.combine(about_cluster, about_host=await examine_host(config)))
 
 
 async def _examine_without_coordinator(error: KubefortError) -> list[Finding]:
     """Ask the control-plane hosts, and check this host, to explain why the coordinator has failed with `error`."""
     view = await cluster_view.gather(await probes.local_state())
+    if contexts.is_remote():
+        return leaderless.diagnose(view, error)
     if new_addresses := moved_hosts.diagnose(view, await lost_address()):
         return [new_addresses]  # the fixes for its symptoms, such as a restore, would mislead
     problems = list(await full_etcd.diagnose(view))
@@ -79,6 +82,8 @@ async def _examine_without_coordinator(error: KubefortError) -> list[Finding]:
 
 async def examine_host(config: Path, *, components: bool = False) -> tuple[Finding, ...]:
     """Return the findings that need no coordinator. With `components`, also check this host's components."""
+    if contexts.is_remote():
+        return tuple(expired_certificates.operator_problems(config))
     unhealthy_components = await _check_disks_or_components() if components else []
     spec = stored_spec()
     problems = await full_disks.problems(spec.node.name if spec else None)

@@ -27,6 +27,7 @@ from kubefort.system.process import stream_lines
 from kfctl.actions.diagnostics import doctor
 from kfctl.actions.diagnostics.support_archive import MAX_BYTES, HostFiles, SupportArchive
 from kfctl.api.client import Client, connect
+from kfctl.cli import contexts
 
 AT_ONCE = 8
 """The most hosts that send their files at the same time."""
@@ -225,9 +226,12 @@ class _SupportBundleCollector:
 
     async def collect_without_coordinator(self) -> None:
         """Collect from this host, including the state of its coordinator if it has one. Raises Refused unless root."""
-        if os.geteuid() != 0:
+        if contexts.is_remote() or os.geteuid() != 0:
+            reason = (
+                "this host is not in the cluster" if contexts.is_remote() else "collecting from this host needs root"
+            )
             raise Refused(
-                "; ".join((*self.bundle.problems, "collecting from this host needs root")),
+                "; ".join((*self.bundle.problems, reason)),
                 "run `sudo kfctl support-bundle --local` on each host that you want to examine",
             )
         self._note(f"collecting only from this host, {self._local_host}")

@@ -12,6 +12,7 @@ from kubefort.model.reports.fleet import HostQuery
 from kfctl.actions.operation import ask_once, assume_yes, perform, preview
 from kfctl.actions.setup.init import join_command
 from kfctl.api.client import Client, connect
+from kfctl.cli import contexts
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, this_host
 from kfctl.output import losses
@@ -57,7 +58,8 @@ async def remove(config: Path, arguments: ResetArguments, timeout: float, output
         await _replace(config, arguments, timeout, output)
         return
     await perform(config, "reset", arguments, timeout, output, printed_warnings=plan.warnings)
-    if arguments.force and arguments.host == this_host.hostname():  # the operation has not waited for the cleanup
+    # With --force, the operation has not waited for the cleanup.
+    if arguments.force and not contexts.is_remote() and arguments.host == this_host.hostname():
         await enrolment.wait_for_cleanup(lambda text: click.echo(text, err=True), timeout)
 
 

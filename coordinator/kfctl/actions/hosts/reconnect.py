@@ -19,6 +19,7 @@ from kubefort.system import paths
 from kfctl.actions.setup.join import when_available
 from kfctl.api import credentials
 from kfctl.api.client import Client
+from kfctl.cli import contexts
 from kfctl.cli.options import Output
 from kfctl.local import enrolment, this_host
 from kfctl.local.enrolment import EnrolledHost
@@ -33,7 +34,7 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
     """
     host, enrolment_port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
     is_operator_machine = os.path.exists(config) and not os.path.exists(paths.IDENTITY)
-    if is_operator_machine:
+    if is_operator_machine or contexts.is_remote():
         await _reconnect_operator(config, host, output, dry_run=dry_run)
         return
     this_host.require_root("address reconnect")

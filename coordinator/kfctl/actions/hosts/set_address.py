@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,7 +10,6 @@ import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port, split_endpoint
 from kubefort.model.operations.operation import RelocateArguments, SetAddressArguments
-from kubefort.system import paths
 
 from kfctl.actions.operation import perform
 from kfctl.actions.recovery import cluster_view, leaderless, moved_hosts
@@ -56,7 +54,7 @@ async def set_all(
 ) -> None:
     """Switch every host that has lost its address. First make a coordinator on this host reachable, if it must be."""
     must_take_over = await _is_leaderless(config)
-    has_only_coordinator = os.path.exists(paths.DATABASE)
+    has_only_coordinator = coordinator_setup.is_only_coordinator()
     if must_take_over or has_only_coordinator:
         this_host.require_root("address set --all")
         address = await _own_address(arguments)

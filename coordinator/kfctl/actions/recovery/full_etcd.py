@@ -38,6 +38,7 @@ from kfctl.actions.recovery import cluster_view, restore_decision
 from kfctl.actions.recovery.cluster_view import ClusterView
 from kfctl.api import credentials
 from kfctl.api.client import Client
+from kfctl.cli import hints
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, disks, probes, this_host
 from kfctl.local.probes import LocalState
@@ -155,7 +156,7 @@ class QuotaRaise:
                 blocker = error
             if self.dry_run or time.monotonic() >= give_up_at:
                 raise blocker
-            click.echo(f"Waiting: {blocker.message}.", err=True)
+            hints.echo(f"Waiting: {blocker.message}.", err=True)
             # Two hosts that try to take over at once both give way. A random pause lets one of them go first.
             await asyncio.sleep(random.SystemRandom().uniform(0.0, MAX_PAUSE_S))
 

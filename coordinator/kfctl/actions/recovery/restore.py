@@ -42,6 +42,7 @@ from kfctl.actions.recovery.restore_decision import (
 )
 from kfctl.actions.upgrades import bundles
 from kfctl.api.client import Client, connect
+from kfctl.cli import contexts, hints
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, disks, probes, this_host
@@ -74,7 +75,7 @@ class RestoreCommand:
                 facts = asyncio.run(self._gather_facts())
                 step = decide(facts, self.request, [done.action for done in self._done_steps])
                 if isinstance(step, RestoreRefusal):
-                    click.echo(_section("Found:", describe(facts)), err=True)
+                    hints.echo(_section("Found:", describe(facts)), err=True)
                     raise Refused(step.message, step.hint)
                 if step is None:
                     self._print_result(facts)
@@ -115,7 +116,7 @@ class RestoreCommand:
         if self._done_steps:
             # Wait, because a coordinator that is switching its store must not be taken for lost.
             await leaderless.has_leader(config, leaderless.RECONNECT_S)
-        elif restore_cluster.is_unfinished():
+        elif not contexts.is_remote() and restore_cluster.is_unfinished():
             # An earlier run has begun to restore the whole cluster here. The next step is to continue that.
             self._claim_this_host()
             return FactsFromHosts(ClusterView(this_host.hostname()), "it may not have started yet", state="restoring")
@@ -127,7 +128,7 @@ class RestoreCommand:
             return await self._ask_hosts(error)
         # A key from before a restore can only read. Root on the coordinator's host can get a new one.
         has_key_from_before_restore = overview.operators_unconfirmed and overview.redacted
-        if has_key_from_before_restore and os.access(paths.DATABASE, os.W_OK):
+        if has_key_from_before_restore and not contexts.is_remote() and os.access(paths.DATABASE, os.W_OK):
             await self._renew_root_key()
         async with connect(config) as client:
             return await restore_facts.from_coordinator(client)
@@ -312,7 +313,7 @@ class RestoreCommand:
         # With JSON output, the text is only the context of the prompt, and goes to standard error.
         sections = [_section("Found:", found_lines), _section(f"Next: {step.title}.", phases if self.dry_run else ())]
         sections += [printable_lines(f"Warning: {warning}.") for warning in all_warnings]
-        click.echo("\n".join(sections), err=self.output == "json")
+        hints.echo("\n".join(sections), err=self.output == "json")
 
     def _print_result(self, facts: RestoreFacts) -> None:
         assert isinstance(facts, FactsFromCoordinator)

@@ -21,6 +21,7 @@ from kfctl.actions.operation import ask_once, assume_yes, follow_queue, try_dry_
 from kfctl.actions.upgrades import bundles, upgrade_target
 from kfctl.actions.upgrades.upgrade_target import UpgradeTarget
 from kfctl.api.client import Client, call
+from kfctl.cli import hints
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.output import losses
@@ -29,7 +30,7 @@ from kfctl.output.progress import reporter
 
 NO_FLAGS = ApplyArguments("", b"")
 """A request without its file, which `send` adds."""
-_to_stderr = functools.partial(click.echo, err=True)
+_to_stderr = functools.partial(hints.echo, err=True)
 
 
 def show(
@@ -57,7 +58,7 @@ def show(
     if output == "json":
         echo_json({"changed": changed, **_json_fields(plan)})
     elif changed:
-        click.echo(_format_plan(plan))
+        hints.echo(_format_plan(plan))
     else:
         click.echo("\n\n".join(["No changes.", *_omitted_settings(plan)]))
     return changed
@@ -209,7 +210,7 @@ def _print_plan(plan: Plan, output: Output) -> None:
     if output == "json":
         click.echo(json.dumps(with_defaults({"type": "plan", **_json_fields(plan)})))
     else:
-        click.echo(f"{_format_plan(plan, with_losses=False)}\n")
+        hints.echo(f"{_format_plan(plan, with_losses=False)}\n")
 
 
 def _json_fields(plan: Plan) -> dict[str, object]:

@@ -8,7 +8,6 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
-import click
 from kubefort.config.host_files import read_file
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.releases.bundle import MANIFEST, SIGNATURE, read_bundle, read_manifest
@@ -18,8 +17,9 @@ from kubefort.model.settings.host_files import is_stored, secret_name
 from kubefort.system import files, paths
 
 from kfctl.api.client import Client
+from kfctl.cli import hints
 from kfctl.cli.source_options import Sources
-from kfctl.local import staging, this_host
+from kfctl.local import coordinator_setup, staging, this_host
 from kfctl.output.formatting import size
 from kfctl.output.progress import Reporter
 
@@ -46,7 +46,7 @@ async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = (
         added = await client.add_bundle(str(source), initial_keys)
     if added.not_copied:
         hosts = ", ".join(added.not_copied)
-        click.echo(f"Warning: the bundle is not on {hosts} yet; `kfctl status` shows why.", err=True)
+        hints.echo(f"Warning: the bundle is not on {hosts} yet; `kfctl status` shows why.", err=True)
     version = added.kubernetes_version
     if directory == _download_directory(version):
         staging.discard(directory)
@@ -79,7 +79,7 @@ def use_proxy(proxy: Proxy | None, directory: Path) -> None:
 
 def use_proxy_of(cluster: Cluster) -> None:
     """Like `use_proxy` for a running cluster, if kfctl runs as root on a coordinator's host."""
-    if os.geteuid() == 0 and paths.COORDINATOR.is_dir():
+    if coordinator_setup.is_root_on_coordinator():
         # This host may lack the password, or coordinate another cluster. Stored bundles need no proxy.
         with contextlib.suppress(InvalidInput):
             use_proxy(cluster.proxy, paths.COORDINATOR)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,13 +15,13 @@ from kubefort.model.releases.bundle import read_manifest
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import PATCHES, parse, pinned
-from kubefort.system import paths
 from msgspec.structs import replace
 
 from kfctl.actions.upgrades import bundles
 from kfctl.api.client import Client, call
 from kfctl.bundle.patches import Patches
 from kfctl.cli.source_options import Sources
+from kfctl.local import coordinator_setup
 from kfctl.output.progress import Reporter
 
 
@@ -69,8 +68,7 @@ async def choose(
     if not version:
         version = patches.resolve(wanted, [*available, cluster.kubernetes_version])
 
-    is_root_on_coordinator = os.geteuid() == 0 and paths.COORDINATOR.is_dir()
-    if given_bundles or not is_root_on_coordinator:
+    if given_bundles or not coordinator_setup.is_root_on_coordinator():
         return UpgradeTarget(cluster, version)  # this host downloads nothing
 
     # List the versions on the way to `version` that have no bundle yet.

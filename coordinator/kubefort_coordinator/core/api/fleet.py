@@ -422,7 +422,8 @@ class Fleet(FleetServiceServicer):
         coordinator = self._coordinator
         fleet_ca.confirm_operator(coordinator, caller.name, caller.key)
         endpoints = [host_port(address, coordinator.fleet_port) for address in _coordinator_addresses(coordinator)]
-        return wire.GetTrustResponse(trust=fleet_ca.trust(coordinator, caller.key), coordinators=endpoints)
+        trust = fleet_ca.trust(coordinator, caller.key)
+        return wire.GetTrustResponse(trust=trust, coordinators=endpoints, version=kubefort.__version__)
 
     async def WatchOwnOperation(
         self, request: wire.WatchOwnOperationRequest, context: Any

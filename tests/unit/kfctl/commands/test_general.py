@@ -81,7 +81,7 @@ def test_missing_configuration_exits_4_with_hint(tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "none.yaml"), "status"])
     assert result.exit_code == 4
     assert str(tmp_path / "none.yaml") in result.stderr
-    assert "KUBEFORT_CONFIG" in result.stderr
+    assert "operator request" in result.stderr
 
 
 def test_unreachable_coordinator_exits_4(tmp_path: Path) -> None:

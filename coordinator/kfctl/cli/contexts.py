@@ -1,0 +1,291 @@
+"""Choose the configuration that a command uses: a context, a file, or that of this host's own cluster.
+
+A context is a named configuration, ~/.config/kubefort/NAME.json. The first rule that applies decides:
+
+1. The flag --context or --kfctl-config.
+2. The variable KUBEFORT_CONTEXT or KUBEFORT_CONFIG.
+3. For root on a host of a cluster, and for a command that changes the local host, /etc/kubefort/kfctl.json.
+4. The only context. With several, kfctl does not guess.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from pathlib import Path
+from typing import NamedTuple
+
+from kubefort.errors import MALFORMED, InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.system import paths
+
+CONTEXT_VARIABLE = "KUBEFORT_CONTEXT"
+FILE_VARIABLE = "KUBEFORT_CONFIG"
+FIRST_NAME = "default"
+"""The name of a machine's first context, if the operator gives none."""
+KEY_SUFFIX = ".key"
+"""Follows the name of a configuration in that of its private key, until an admin has signed the request."""
+
+WITHOUT_CLUSTER = frozenset(
+    {"bundle create", "completion", "config print-defaults", "config schema", "config validate", "verify"}
+)
+"""The commands that use no configuration."""
+ON_THIS_HOST = frozenset({"adopt", "backup", "coordinator take-over", "init", "join", "reset"})
+"""The commands that always act on the local host, and so never use a context."""
+FOR_NEW_ACCESS = frozenset({"operator accept", "operator request"})
+"""The commands that create a configuration."""
+
+_SUFFIX = ".json"
+# No upper case, because the file system of a Mac ignores case.
+_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+_CHOOSE_HINT = f"run `kfctl --context NAME COMMAND`, or set {CONTEXT_VARIABLE}"
+
+
+class ConfigFlags(NamedTuple):
+    """The values of --context and --kfctl-config. None means that the flag was not passed."""
+
+    context: str | None = None
+    file: Path | None = None
+
+
+class ChosenConfig(NamedTuple):
+    """The configuration that a command uses.
+
+    Attributes:
+        context: The name of the context, or None for any other file.
+        is_remote: The files, services and disks of this machine say nothing about the cluster.
+        is_one_of_several: kfctl could also reach another cluster from here, so the output must say which one it means.
+        commands: The names of all commands, by which a hint is told from a sentence about kfctl.
+    """
+
+    path: Path
+    context: str | None = None
+    is_remote: bool = False
+    is_one_of_several: bool = False
+    commands: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        """The cluster's name in messages."""
+        if self.context is not None:
+            return self.context
+        if self.path == paths.OPERATOR_CONFIG:
+            return f"{self.path} (this host's own)"
+        return str(self.path)
+
+    @property
+    def flag(self) -> tuple[str, ...]:
+        """The arguments that make another command use the same cluster, or () if it needs none."""
+        if not self.is_one_of_several:
+            return ()
+        if self.context is not None:
+            return ("--context", self.context)
+        is_default = self.path == paths.OPERATOR_CONFIG and _is_root_on_cluster_host() and not any(_variables())
+        return () if is_default else ("--kfctl-config", str(self.path))
+
+
+_CHOSEN: ContextVar[ChosenConfig | None] = ContextVar("chosen_config", default=None)
+
+
+@contextlib.contextmanager
+def using(chosen: ChosenConfig | None) -> Iterator[None]:
+    """Make `chosen` the configuration of the running command."""
+    token = _CHOSEN.set(chosen)
+    try:
+        yield
+    finally:
+        _CHOSEN.reset(token)
+
+
+def current() -> ChosenConfig | None:
+    """Return the configuration of the running command, or None if it uses none."""
+    return _CHOSEN.get()
+
+
+def is_remote() -> bool:
+    """Return whether the running command must ignore this machine's state, which may be another cluster's."""
+    chosen = current()
+    return chosen is not None and chosen.is_remote
+
+
+def directory() -> Path:
+    """Return the directory of the contexts. As the XDG specification says, a relative XDG_CONFIG_HOME is ignored."""
+    base = os.environ.get("XDG_CONFIG_HOME", "")
+    if not os.path.isabs(base):
+        base = os.path.expanduser("~/.config")
+    return Path(base) / "kubefort"
+
+
+def names() -> list[str]:
+    """Return the sorted names of this user's contexts."""
+    return _names_with(_SUFFIX)
+
+
+def choose(flags: ConfigFlags, command: str, parameters: Mapping[str, object]) -> ChosenConfig | None:
+    """Return the configuration for a command, such as "node drain", or None if it needs none. Raises KubefortError."""
+    if command in WITHOUT_CLUSTER or (command == "version" and parameters["only_client"]):
+        return None
+    if command in FOR_NEW_ACCESS:
+        return _for_new_access(flags)
+    if command in ON_THIS_HOST:
+        return _for_this_host(flags, command)
+    if command == "support-bundle" and parameters["local"]:
+        return _for_this_host(flags, "support-bundle --local")
+    if command == "restore" and parameters["source"]:
+        return _for_this_host(flags, "restore BACKUP")
+    return _for_cluster(flags)
+
+
+def require_local(command: str) -> None:
+    """Raise Refused if the running command is for a remote cluster, because `command` acts on the local host."""
+    chosen = current()
+    if chosen is not None and chosen.is_remote:
+        raise _local_command_refusal(command, chosen.label)
+
+
+def _for_cluster(flags: ConfigFlags) -> ChosenConfig:
+    """Choose for a command that calls a coordinator. Raises InvalidInput, or Unavailable for an unknown context."""
+    known = names()
+    path = _requested_path(flags) or _default_path(known)
+    name = _context_of(path)
+    if name is not None and name not in known:
+        raise _unknown_context(name, known)
+
+    is_remote_cluster = name is not None or _is_for_another_cluster_than_this_host(path)
+    reachable = {path, *map(_path_of, known)}
+    variables = _variables()
+    if variables.file is not None:
+        reachable.add(variables.file)
+    if is_remote_cluster and _is_root_on_cluster_host():
+        reachable.add(paths.OPERATOR_CONFIG)
+    return ChosenConfig(path, name, is_remote=is_remote_cluster, is_one_of_several=len(reachable) > 1)
+
+
+def _for_this_host(flags: ConfigFlags, command: str) -> ChosenConfig:
+    """Choose for a command that acts on the local host. Raises Refused if the operator has chosen a context."""
+    path = _requested_path(flags) or paths.OPERATOR_CONFIG
+    name = _context_of(path)
+    if name is not None:
+        raise _local_command_refusal(command, name)
+    return ChosenConfig(path, is_one_of_several=bool(names()))
+
+
+def _local_command_refusal(command: str, cluster: str) -> Refused:
+    """Return the error for a command that acts on the local host although the operator means a remote cluster."""
+    return Refused(
+        f"cannot run `kfctl {command}` on this machine for the cluster {cluster}: it acts on the local host",
+        f"run it as root on a host of that cluster, without --context or {CONTEXT_VARIABLE}",
+    )
+
+
+def _for_new_access(flags: ConfigFlags) -> ChosenConfig:
+    """Choose the configuration that `kfctl operator request` and `accept` create. Raises InvalidInput."""
+    path = _requested_path(flags) or _default_new_path()
+    name = _context_of(path)
+    # Even for the first context, hints need the name: without it, they would create the context "default".
+    is_one_of_several = name is not None or bool(names())
+    return ChosenConfig(path, name, is_remote=name is not None, is_one_of_several=is_one_of_several)
+
+
+def _variables() -> ConfigFlags:
+    """Return the variables that stand for the flags. An empty one counts as unset."""
+    file = os.environ.get(FILE_VARIABLE)
+    return ConfigFlags(os.environ.get(CONTEXT_VARIABLE) or None, Path(file) if file else None)
+
+
+def _requested_path(flags: ConfigFlags) -> Path | None:
+    """Return the file that a flag or else a variable names, or None. Raises InvalidInput if two contradict."""
+    sources = ((flags, "--context and --kfctl-config"), (_variables(), f"{CONTEXT_VARIABLE} and {FILE_VARIABLE}"))
+    for values, source in sources:
+        if values.context is not None and values.file is not None:
+            raise InvalidInput(f"cannot choose a cluster: found both {source}, expected one", "remove one of them")
+        if values.context is not None:
+            return _path_of(values.context)
+        if values.file is not None:
+            return values.file
+    return None
+
+
+def _default_path(known: list[str]) -> Path:
+    if _is_root_on_cluster_host() or not known:
+        return paths.OPERATOR_CONFIG
+    if len(known) > 1:
+        raise InvalidInput(f"cannot choose a cluster: found the contexts {', '.join(known)}", _CHOOSE_HINT)
+    return _path_of(known[0])
+
+
+def _default_new_path() -> Path:
+    if _is_root_on_cluster_host():
+        return paths.OPERATOR_CONFIG
+    requested = _names_with(_SUFFIX + KEY_SUFFIX)
+    if len(requested) > 1:
+        raise InvalidInput(f"cannot choose a cluster: found requests for {', '.join(requested)}", _CHOOSE_HINT)
+    if requested:
+        return _path_of(requested[0])
+    if known := names():
+        raise InvalidInput(
+            f"cannot name the new context: this machine already has {', '.join(known)}",
+            "run `kfctl --context NAME operator request` with a new name",
+        )
+    return _path_of(FIRST_NAME)
+
+
+def _unknown_context(name: str, known: list[str]) -> Unavailable:
+    if name in _names_with(_SUFFIX + KEY_SUFFIX):
+        hint = f"run `kfctl --context {name} operator accept FILE` with the admin's answer to your request"
+    else:
+        hint = f"check the name or, to get access to a new cluster, run `kfctl --context {name} operator request`"
+    return Unavailable(f"context {name} not found in {directory()}, which has {', '.join(known) or 'none'}", hint)
+
+
+def _names_with(suffix: str) -> list[str]:
+    """Return the sorted names of the contexts that have a file with this suffix."""
+    contexts = []
+    with contextlib.suppress(OSError):  # a service's user may have no home directory
+        for file_name in os.listdir(directory()):
+            name = file_name.removesuffix(suffix)
+            if file_name.endswith(suffix) and _NAME.fullmatch(name):
+                contexts.append(name)
+    return sorted(contexts)
+
+
+def _path_of(name: str) -> Path:
+    if not _NAME.fullmatch(name):
+        raise InvalidInput(
+            f"{name!r} is not a valid name for a context",
+            "use at most 63 lowercase letters, digits, '-', '_' and '.', and start with a letter or a digit",
+        )
+    return directory() / f"{name}{_SUFFIX}"
+
+
+def _context_of(path: Path) -> str | None:
+    """Return the name of the context whose file is `path`, or None if it is any other file."""
+    is_in_directory = os.path.abspath(path.parent) == os.path.abspath(directory())
+    if is_in_directory and path.suffix == _SUFFIX and _NAME.fullmatch(path.stem):
+        return path.stem
+    return None
+
+
+def _is_root_on_cluster_host() -> bool:
+    # Any one of these is enough, because a host that needs repair may have lost the others.
+    traces = (paths.OPERATOR_CONFIG, paths.IDENTITY, paths.SPEC, paths.COORDINATOR, paths.DISK_RECORDS)
+    return os.geteuid() == 0 and any(os.path.exists(trace) for trace in traces)
+
+
+def _is_for_another_cluster_than_this_host(path: Path) -> bool:
+    """Return whether the file has another fleet CA than this host. The answer is no if either is unknown."""
+    host_ca_files = (paths.IDENTITY / "ca.crt", paths.COORDINATOR / f"{paths.FLEET_CA}.crt")
+    host_ca_file = next((file for file in host_ca_files if os.path.exists(file)), None)
+    if path == paths.OPERATOR_CONFIG or host_ca_file is None:
+        return False
+    import json  # most commands need neither import
+
+    from kubefort.pki import fleet_ca
+
+    try:
+        operator_ca = json.loads(path.read_bytes())["identity"]["ca"]
+        return fleet_ca.fleet_id(operator_ca) != fleet_ca.fleet_id(host_ca_file.read_text())
+    except (OSError, KubefortError, *MALFORMED):
+        return False

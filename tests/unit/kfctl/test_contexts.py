@@ -1,0 +1,298 @@
+"""kfctl chooses one of several clusters by name, says which one it changes, and keeps this host's state out of it."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import kubefort
+import pytest
+from click.testing import CliRunner, Result
+from kfctl.actions.access.operators import Grant
+from kfctl.api import credentials
+from kfctl.cli import contexts
+from kfctl.local import coordinator_setup, probes, staging
+from kfctl.main import cli
+from kubefort.errors import InvalidInput, Refused
+from kubefort.model import document
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import ClusterHealth, Finding
+from kubefort.system import files, paths
+
+from tests.support.kfctl.cli import COMMANDS
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
+from tests.support.kfctl.overviews import FINE
+
+HOST_PATHS = (
+    "OPERATOR_CONFIG",
+    "IDENTITY",
+    "SPEC",
+    "COORDINATOR",
+    "COORDINATORS",
+    "DISK_RECORDS",
+    "DATABASE",
+    "REPLICA",
+)
+
+
+def kfctl(line: str, answer: str | None = None, **variables: str) -> Result:
+    return CliRunner().invoke(cli, line.split(), input=answer, env=variables, catch_exceptions=False)
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Be root on a machine that is in no cluster, and return the directory of the contexts."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    for name in HOST_PATHS:
+        monkeypatch.setattr(paths, name, tmp_path / "host" / name)
+    return tmp_path / "config/kubefort"
+
+
+def _cluster(config: Path) -> Iterator[FakeCoordinator]:
+    with Running(FakeCoordinator(overview=FINE)) as running:
+        credentials.save(config, credentials.admitted(running.fake.fleet_address, running.operator().identity))
+        yield running.fake
+
+
+@pytest.fixture
+def prod(directory: Path) -> Iterator[FakeCoordinator]:
+    yield from _cluster(directory / "prod.json")
+
+
+@pytest.fixture
+def staging_cluster(directory: Path) -> Iterator[FakeCoordinator]:
+    yield from _cluster(directory / "staging.json")
+
+
+@pytest.fixture
+def own(directory: Path) -> Iterator[FakeCoordinator]:
+    """The cluster that this machine is a host of."""
+    yield from _cluster(paths.OPERATOR_CONFIG)
+
+
+@pytest.fixture
+def both(prod: FakeCoordinator, staging_cluster: FakeCoordinator) -> dict[str, FakeCoordinator]:
+    return {"prod": prod, "staging": staging_cluster}
+
+
+@pytest.mark.parametrize("base", ["", "relative"])
+def test_the_directory_is_in_the_home_directory(monkeypatch: pytest.MonkeyPatch, base: str) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", base)
+    monkeypatch.setenv("HOME", "/home/alice")
+    assert contexts.directory() == Path("/home/alice/.config/kubefort")
+
+
+def test_the_only_context_is_the_default_and_is_not_named(prod: FakeCoordinator) -> None:
+    result = kfctl("token create")
+    assert len(prod.requests("CreateToken")) == 1
+    assert "Cluster:" not in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("flag", "variable", "chosen"),
+    [("--context prod", "", "prod"), ("", "staging", "staging"), ("--context prod", "staging", "prod")],
+)
+def test_a_flag_or_else_the_variable_chooses(
+    both: dict[str, FakeCoordinator], flag: str, variable: str, chosen: str
+) -> None:
+    result = kfctl(f"{flag} token create -o json", KUBEFORT_CONTEXT=variable)
+    assert [name for name, cluster in both.items() if cluster.asked] == [chosen]
+    assert result.stderr == f"Cluster: {chosen}\n"
+    assert json.loads(result.stdout)
+
+
+@pytest.mark.parametrize("line", ["doctor", "operator revoke alice", "--context qa status", "--context qa doctor"])
+def test_without_a_known_name_kfctl_lists_the_names(both: dict[str, FakeCoordinator], line: str) -> None:
+    result = kfctl(line, "y\n")
+    assert result.exit_code != 0
+    assert result.stderr.startswith("error: ")
+    assert "prod, staging" in result.stderr
+    assert not any(cluster.asked for cluster in both.values())
+
+
+def test_a_context_and_a_file_contradict_each_other(prod: FakeCoordinator) -> None:
+    assert kfctl("--context prod --kfctl-config x.json status").exit_code == 1
+    assert kfctl("status", KUBEFORT_CONTEXT="prod", KUBEFORT_CONFIG="x.json").exit_code == 1
+    assert not prod.asked
+
+
+@pytest.mark.parametrize("name", ["../x", "a/b", "", ".hidden", "Prod", "-x", "a b", "a\n", "x" * 64])
+def test_invalid_names_are_rejected(name: str) -> None:
+    with pytest.raises(InvalidInput):
+        contexts.choose(contexts.ConfigFlags(name), "operator request", {})
+
+
+@pytest.mark.usefixtures("both")
+@pytest.mark.parametrize("line", ["status --help", "version --client", "config schema", "completion bash"])
+def test_a_command_without_a_cluster_needs_no_choice(line: str) -> None:
+    assert kfctl(line).exit_code == 0
+
+
+def test_the_tables_name_real_commands() -> None:
+    assert COMMANDS.keys() >= contexts.WITHOUT_CLUSTER | contexts.ON_THIS_HOST | contexts.FOR_NEW_ACCESS
+
+
+@pytest.mark.usefixtures("both")
+def test_the_cluster_is_named_before_a_question_and_only_for_changes() -> None:
+    assert kfctl("--context prod operator revoke alice", "n\n").stderr.startswith("Cluster: prod\nRevoke")
+    assert kfctl("--context prod status").stderr == ""
+
+
+def test_root_on_a_host_uses_its_own_cluster(own: FakeCoordinator, prod: FakeCoordinator) -> None:
+    assert str(paths.OPERATOR_CONFIG) in kfctl("token create").stderr
+    assert (len(own.requests("CreateToken")), prod.asked) == (1, [])
+    assert kfctl("--context prod token create").stderr.startswith("Cluster: prod\n")
+    assert len(prod.requests("CreateToken")) == 1
+
+
+def test_another_user_on_a_host_uses_a_context(
+    own: FakeCoordinator, prod: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    kfctl("token create")
+    assert (own.asked, len(prod.requests("CreateToken"))) == ([], 1)
+
+
+@pytest.mark.usefixtures("prod")
+@pytest.mark.parametrize("command", [*sorted(contexts.ON_THIS_HOST), "restore", "support-bundle"])
+def test_a_command_for_this_host_never_uses_a_context(command: str) -> None:
+    parameters = {"source": "backup.tar", "local": True}
+    chosen = contexts.choose(contexts.ConfigFlags(), command, parameters)
+    assert chosen is not None
+    assert (chosen.path, chosen.is_remote) == (paths.OPERATOR_CONFIG, False)
+    with pytest.raises(Refused):
+        contexts.choose(contexts.ConfigFlags("prod"), command, parameters)
+
+
+def _get_access(cluster: FakeCoordinator, flag: str, grant_file: Path) -> None:
+    csr = kfctl(f"{flag} operator request").stdout
+    grant_file.write_bytes(document.encode(Grant(cluster.fleet_address, cluster.ca.sign(csr), cluster.ca.pem)))
+    assert kfctl(f"operator accept {grant_file}").exit_code == 0
+
+
+def test_getting_access_creates_private_contexts(coordinator: Running, directory: Path, tmp_path: Path) -> None:
+    _get_access(coordinator.fake, "", tmp_path / "grant.json")
+    _get_access(coordinator.fake, "--context qa", tmp_path / "grant.json")
+    modes = {path.name: path.stat().st_mode & 0o777 for path in (directory, *directory.iterdir())}
+    assert modes == {"kubefort": 0o700, "default.json": 0o600, "qa.json": 0o600}
+    assert kfctl("--context qa nodes").exit_code == 0
+
+
+@pytest.mark.usefixtures("prod")
+@pytest.mark.parametrize("flag", ["", "--context prod"])
+@pytest.mark.parametrize("command", ["request", "accept grant.json"])
+def test_getting_access_overwrites_no_context(directory: Path, flag: str, command: str) -> None:
+    before = {path: path.read_bytes() for path in directory.iterdir()}
+    assert kfctl(f"{flag} operator {command}").exit_code == 1
+    assert {path: path.read_bytes() for path in directory.iterdir()} == before
+
+
+@pytest.mark.parametrize(
+    ("hint", "shown"),
+    [
+        ("run `kfctl status` or `kfctl doctor`", "run `kfctl --context prod status` or `kfctl --context prod doctor`"),
+        ("kfctl operation abort op-1    # Join", "kfctl --context prod operation abort op-1    # Join"),
+        ("To proceed, run: kfctl upgrade apply v1", "To proceed, run: kfctl --context prod upgrade apply v1"),
+        ("Note: kfctl runs on w1", None),
+        ("run `kfctl reset`, or `kfctl bundle create v1`", None),
+        ("run `kfctl doctor` as root on a control-plane host", None),
+        ("on cp1: kfctl restore", None),
+    ],
+)
+def test_hints_name_the_cluster(both: dict[str, FakeCoordinator], hint: str, shown: str | None) -> None:
+    both["prod"].failures["CreateToken"] = Refused("no", hint)
+    result = kfctl("--context prod token create", KUBEFORT_CONTEXT="staging")
+    assert result.stderr.splitlines()[-1].strip() == (shown or hint)
+
+
+def test_the_hint_of_a_failed_operation_names_the_cluster(both: dict[str, FakeCoordinator]) -> None:
+    both["prod"].states = [operation("failed")]
+    assert "`kfctl --context prod operation resume op-1`" in kfctl("--context prod node cordon w1").stderr
+
+
+def test_fixes_name_the_cluster_unless_they_are_for_a_host(both: dict[str, FakeCoordinator]) -> None:
+    todo = (fixes.kfctl("node", "unpause", "w1"), fixes.kfctl("restore", host="cp1"))
+    both["prod"].health = ClusterHealth((Finding("Novel", "a problem", fixes=todo),))
+    findings = json.loads(kfctl("--context prod doctor -o json").stdout)
+    (novel,) = [finding for finding in findings if finding["reason"] == "Novel"]
+    assert [" ".join(fix["arguments"]) for fix in novel["fixes"]] == [
+        "kfctl --context prod node unpause w1",
+        "kfctl restore",
+    ]
+
+
+@pytest.fixture
+def unreachable(own: FakeCoordinator, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make this host one of several coordinators of its own cluster, with the context "far" for one that is down."""
+    files.write(paths.REPLICA, "")
+    files.write(paths.IDENTITY / "ca.crt", own.ca.pem)
+    credentials.save(directory / "far.json", credentials.admitted("127.0.0.1:1", FakeCoordinator().ca.identity("a")))
+
+    def fail(*_: object, **__: object) -> None:
+        pytest.fail("kfctl has used this host's state for another cluster")
+
+    monkeypatch.setattr(coordinator_setup, "call", fail)
+    monkeypatch.setattr(probes, "stored_spec", fail)
+    for name in ("local.disks.Disks", "local.full_disks.find", "actions.diagnostics.doctor.stored_spec"):
+        monkeypatch.setattr(f"kfctl.{name}", fail)
+
+
+@pytest.mark.usefixtures("unreachable")
+@pytest.mark.parametrize(
+    "line",
+    [
+        "status",
+        "doctor",
+        "restore --yes",
+        "node power on w1",
+        "etcd snapshot list",
+        "accept-data w1 --yes",
+        "address set --all --yes",
+        "address reconnect 127.0.0.1",
+        "support-bundle",
+    ],
+)
+def test_a_remote_cluster_is_not_mixed_with_this_host(own: FakeCoordinator, line: str) -> None:
+    result = kfctl(f"--context far {line}")
+    assert result.exit_code != 0
+    assert "127.0.0.1:1" in result.output
+    assert not own.asked
+
+
+@pytest.mark.usefixtures("unreachable")
+def test_a_file_is_remote_if_it_has_another_fleet_ca(directory: Path, tmp_path: Path) -> None:
+    for source, is_remote in ((directory / "far.json", True), (paths.OPERATOR_CONFIG, False)):
+        files.write(tmp_path / "copy.json", source.read_bytes())
+        chosen = contexts.choose(contexts.ConfigFlags(file=tmp_path / "copy.json"), "status", {})
+        assert chosen is not None
+        assert chosen.is_remote == is_remote
+
+
+async def test_a_remote_cluster_gets_no_path_or_download_of_this_host(tmp_path: Path) -> None:
+    paths.COORDINATOR.mkdir(parents=True)
+    assert coordinator_setup.is_root_on_coordinator()
+    with contexts.using(contexts.ChosenConfig(tmp_path / "far.json", "far", is_remote=True)):
+        assert not coordinator_setup.is_root_on_coordinator()
+        assert not await staging._leader_can_read(None, tmp_path, [])  # type: ignore[arg-type]
+
+
+def test_another_version_is_reported_once_and_before_an_error(prod: FakeCoordinator) -> None:
+    prod.version = "9.9.9"
+    prod.states = [operation("succeeded")]
+    result = kfctl("node drain w1 --yes -o json")  # connects twice
+    assert result.stderr.count("warning:") == 1
+    assert "9.9.9" not in result.stdout
+
+    prod.failures["StartOperation"] = InvalidInput("unknown field")
+    warning, error = kfctl("node cordon w1").stderr.splitlines()
+    assert kubefort.__version__ in warning
+    assert "9.9.9" in warning
+    assert error == "error: unknown field"
+
+
+def test_the_same_version_is_not_reported(prod: FakeCoordinator) -> None:
+    prod.version = kubefort.__version__
+    assert kfctl("status").stderr == ""
