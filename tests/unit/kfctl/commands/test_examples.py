@@ -62,6 +62,7 @@ def test_every_command_has_commented_examples_that_parse(path: str) -> None:
     for comment, example in zip(lines[::2], lines[1::2], strict=True):
         assert comment.startswith("# ")
         line = example.partition(" > ")[0].removeprefix("source <(").removesuffix(")")
+        line = line.replace("kfctl --context prod ", "kfctl ")
         (name,) = (each for each in COMMANDS if f"{line} ".startswith(f"kfctl {each} "))
         command, context = COMMANDS[name]
         command.make_context(name, shlex.split(line.removeprefix(f"kfctl {name}")), parent=context.parent)

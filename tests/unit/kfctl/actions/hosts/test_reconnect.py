@@ -64,10 +64,12 @@ def test_agent_and_kfctl_follow_a_verified_coordinator(
 
 @pytest.mark.parametrize("case", ["other cluster", "unknown host", "no answer", "dry run"])
 def test_nothing_changes_unless_the_coordinator_accepts_the_host(
-    kfctl: Kfctl, coordinator: Running, fake: FakeCoordinator, restarted: list[str], case: str
+    kfctl: Kfctl, coordinator: Running, fake: FakeCoordinator, restarted: list[str], *, case: str, tmp_path: Path
 ) -> None:
     if case == "other cluster":
-        CertificateAuthority().identity("w1").save(paths.IDENTITY)
+        own_ca = CertificateAuthority()
+        own_ca.identity("w1").save(paths.IDENTITY)
+        credentials.save(tmp_path / "kfctl.json", credentials.Operator(f"{OLD}:7444", own_ca.identity("root")))
     elif case == "unknown host":
         fake.failures["WatchOwnOperation"] = Refused("w1 not found")
     address = CLOSED if case == "no answer" else f"127.0.0.1:{coordinator.enrolment_port}"
