@@ -314,7 +314,7 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def GetTrust(self, request: Any, context: Any) -> Any:
         if self.version is None:
             await context.abort(grpc.StatusCode.UNIMPLEMENTED, "this fake does not rotate its CA")
-        return fleet_pb2.GetTrustResponse(trust=fleet_pb2.Trust(ca=self.ca.pem), version=self.version)
+        return fleet_pb2.GetTrustResponse(trust=fleet_pb2.Trust(ca=self.ca.pem), version=self.version or "")
 
     def Holding(self, request: Any, context: Any) -> Any:
         raise NotImplementedError
