@@ -1,10 +1,11 @@
 """make bench-busy: the real kfctl and coordinator upgrade 50 and then 500 simulated hosts while other people deploy.
 
 Hosts, Kubernetes and the clock are simulated; docs/measured-method.md lists the assumptions. Three hosts are the
-control plane. Each worker is 70% full with 20 pods.
+control plane. Each worker is 70% full with 20 pods. The workers are in ten racks, which take turns in their names.
     needed_a_person: How often the upgrade paused or failed. A person then repairs all broken deploys, and resumes it.
     emptied: Workloads of two or more pods whose last ready pod Kubefort evicted or deleted.
     budget_violations: Ready pods that Kubefort removed although their budget needed them.
+    zone_violations: Cordons after which a batch spanned racks, or had all workers of a rack with several.
     hosts_broken: In a further run, tenants' pods never become ready on a worker with the new version. These many
         workers got it before the upgrade stopped.
     minutes_N: From the command to the end of the upgrade of N hosts. It is null if the run ended at a limit.
@@ -61,6 +62,7 @@ LINK_MB_PER_S = 125 / 1.1
 """All hosts share the coordinator's link of 1 Gbit/s, as in `make bench-artifacts`."""
 REQUEST_S, REQUEST_CPU_S, BYTES_PER_S = 0.005, 0.001, 20e6
 """Estimates of the latency of an API request, and of the coordinator's CPU time for it. Its size adds to both."""
+RACKS = 10
 MAX_PERSONS, BROKEN_RUN_HOSTS = 100, 50
 
 
@@ -347,6 +349,7 @@ class Run:
     needed_a_person: int = 0
     emptied: int = 0
     budget_violations: int = 0
+    zone_violations: int = 0
     largest_batch: int = 0
     evictions: int = 0
     deploys: int = 0
@@ -363,6 +366,8 @@ def run(hosts: int, seed: int, limit_s: float, rollback_s: float, *, is_broken: 
     result, cpu_before = Run(hosts), time.process_time()
     with simulated(hosts, seed) as simulation:
         loop, cluster = simulation.loop, simulation.cluster
+        for number, host in enumerate(simulation.hosts[CONTROL_PLANES:]):
+            cluster.set_zone(host.name, f"rack-{number % RACKS}")
         tenants = Tenants(cluster, hosts - CONTROL_PLANES, seed, rollback_s)
         tenants.fill()
         loop.run_for(900.0)
@@ -376,6 +381,7 @@ def run(hosts: int, seed: int, limit_s: float, rollback_s: float, *, is_broken: 
         result.hosts_done = sum(each["status"]["nodeInfo"]["kubeletVersion"] == NEW for each in cluster.all("nodes"))
         result.hosts_broken, result.largest_batch = len(cluster.broken_nodes), cluster.most_cordoned
         result.emptied, result.budget_violations = len(cluster.emptied), cluster.budget_violations
+        result.zone_violations = cluster.zone_violations
         result.evictions, result.api_requests = cluster.evictions, simulation.requests - requests_before
         result.deploys, result.broken_deploys = tenants.deploys, tenants.broken_deploys
         result.rolled_back_by_owners = tenants.rolled_back
@@ -425,6 +431,7 @@ def summary(runs: list[Run], broken: Run | None) -> dict[str, object]:
         "needed_a_person": sum(each.needed_a_person for each in runs),
         "emptied": sum(each.emptied for each in every),
         "budget_violations": sum(each.budget_violations for each in every),
+        "zone_violations": sum(result.zone_violations for result in every),
         "hosts_broken": broken.hosts_broken if broken else None,
         **{f"minutes_{each.hosts}": each.minutes if each.status == "succeeded" else None for each in runs},
         **{f"floor_minutes_{each.hosts}": each.floor_minutes for each in runs},

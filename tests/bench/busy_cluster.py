@@ -26,6 +26,7 @@ BACK_OFF_S = 10.0
 SYSTEM_START_S, SYSTEM_STOP_S = 3.0, 1.0
 """For Kubefort's own pods. In `make bench-upgrade`, kube-proxy takes 4 s for each node."""
 NODE_MILLICORES, NODE_MIB, NODE_PODS = 8000, 32000, 110
+ZONE = "topology.kubernetes.io/zone"
 TENANT = "team-"
 """The prefix of the namespaces that are not Kubefort's."""
 TYPO = "sreve"
@@ -52,6 +53,7 @@ class BusyCluster(IndexedApi):
         budget_violations: How often a client has removed a ready pod that its budget needed.
         evictions: How many pods of tenants a client has evicted or deleted.
         most_cordoned: The most nodes that were cordoned at once.
+        zone_violations: How often a cordon has left nodes of several zones cordoned, or all of a zone with several.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, seed: int = 0) -> None:
@@ -61,6 +63,8 @@ class BusyCluster(IndexedApi):
         self.crashes: Callable[[Object], bool] = lambda pod: False
         self.emptied: set[Key] = set()
         self.budget_violations = self.evictions = self.most_cordoned = 0
+        self.zone_violations = 0
+        self._zones: dict[str, str] = {}  # node → its zone, if it has one
         self._loop, self._random = loop, random.Random(seed)
         self._context = contextvars.copy_context()  # a timer must not end with the coordinator whose request set it
         self._due: dict[tuple[str, str, str], None] = {}  # the workloads to reconcile
@@ -152,6 +156,19 @@ class BusyCluster(IndexedApi):
         if budget and left < wanted - budget["spec"]["maxUnavailable"]:
             self.budget_violations += 1
 
+    def _judge_cordon(self, name: str) -> None:
+        """Count the cordon of a node if nodes of another zone are cordoned, or all other nodes of its own."""
+        zone = self._zones.get(name)
+        spans_zones = any(self._zones.get(other) != zone for other in self._cordoned)
+        neighbors = {other for other, other_zone in self._zones.items() if other_zone == zone and other != name}
+        takes_whole_zone = bool(neighbors) and neighbors <= self._cordoned
+        if spans_zones or takes_whole_zone:
+            self.zone_violations += 1
+
+    def set_zone(self, name: str, zone: str) -> None:
+        """Label a node as its kubelet can, without Kubefort."""
+        self.patch("nodes", self.get("nodes", name) or {}, {"metadata": {"labels": {ZONE: zone}}})
+
     def _workload_of(self, found: Object) -> Object | None:
         """Return the outermost controller of a pod or a ReplicaSet."""
         owner = controller_of(found)
@@ -186,6 +203,10 @@ class BusyCluster(IndexedApi):
         if old is None:
             self._used[name], self._load[name] = [0, 0, 0], 0.0
             self._due |= {("daemonsets", *key_of(each)): None for each in self.all("daemonsets")}
+        if zone := node["metadata"].get("labels", {}).get(ZONE):
+            self._zones[name] = zone
+        if spec.get("unschedulable") and name not in self._cordoned:
+            self._judge_cordon(name)
         (self._cordoned.add if spec.get("unschedulable") else self._cordoned.discard)(name)
         self.most_cordoned = max(self.most_cordoned, len(self._cordoned))
         self._retry_unschedulable()

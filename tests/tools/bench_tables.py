@@ -121,7 +121,7 @@ ROWS = (
     Row(
         "busy",
         "Upgrade of a [busy simulated cluster](measured-method.md#the-busy-cluster): 50 hosts; 500 hosts",
-        (Figure("minutes_50", " min"), Figure("minutes_500", " min", 60)),
+        (Figure("minutes_50", " min"), Figure("minutes_500", " min", 75)),
     ),
     Row(
         "busy",

@@ -20,6 +20,18 @@ from kfctl.cli.options import DURATION, Duration, Names
 Command = Callable[..., Any]
 
 
+class Workers(Names):
+    """A comma-separated list of names or patterns, or one label selector, whose commas join its requirements."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, ...]:
+        from kubefort.model.reports import selector
+
+        if isinstance(value, str) and selector.is_selector(value):
+            selector.parse(value)  # only to raise for a bad selector
+            return (value,)
+        return super().convert(value, param, ctx)
+
+
 def _in_largest_unit(seconds: float) -> str:
     """Format a whole number of seconds in the largest unit that divides it, such as 2h, 90m or 45s."""
     if seconds % 3600 == 0:
@@ -48,6 +60,14 @@ ignore_workloads_option = click.option(
 )
 
 
+selector_option = click.option(
+    "--selector",
+    "-l",
+    metavar="SELECTOR",
+    help="Change only the hosts that match these labels set with Kubefort, such as 'disk=ssd,zone in (a,b)'.",
+)
+
+
 def rollout_options(function: Command) -> Command:
     """Add the flags of a rollout, and pass them to `function` as `rollout`, a RolloutOptions."""
 
@@ -56,14 +76,15 @@ def rollout_options(function: Command) -> Command:
         default="",
         metavar="N|P%",
         help="Number or percentage of workers to change at the same time. By default, batches grow from one worker "
-        "to a tenth of them.",
+        "to a tenth of them. A batch stays within one zone, and leaves one of its workers in service.",
     )
     @click.option(
         "--canary",
-        type=Names(),
+        type=Workers(),
         default="",
-        metavar="HOST,...",
-        help="Workers that go before the other workers. Accepts patterns such as 'rack-a-*'.",
+        metavar="HOST,...|SELECTOR",
+        help="Workers that go before the other workers. Accepts patterns such as 'rack-a-*', or a label selector such "
+        "as 'disk=ssd'.",
     )
     @click.option(
         "--soak",
@@ -73,10 +94,10 @@ def rollout_options(function: Command) -> Command:
     )
     @click.option(
         "--group",
-        type=Names(),
+        type=Workers(),
         multiple=True,
-        metavar="HOST,...",
-        help="Workers that go after the canaries. Repeat for further groups.",
+        metavar="HOST,...|SELECTOR",
+        help="Workers that go after the canaries, given as for --canary. Repeat for further groups.",
     )
     @click.option(
         "--window",

@@ -21,7 +21,7 @@ from kfctl.cli.options import (
     output_option,
     run,
 )
-from kfctl.cli.rollout_options import duration_option, rollout_options
+from kfctl.cli.rollout_options import duration_option, rollout_options, selector_option
 
 if TYPE_CHECKING:
     from kubefort.model.operations.operation import RolloutOptions
@@ -90,6 +90,7 @@ def list_(config: Path, hosts: tuple[str, ...], output: Output) -> None:
     metavar="HOST",
     help="Renew only on this host. Can be repeated. Defaults to all control-plane hosts.",
 )
+@selector_option
 @rollout_options
 @operation_options("30m")
 @click.pass_obj
@@ -97,6 +98,7 @@ def renew(
     config: Path,
     *,
     hosts: tuple[str, ...],
+    selector: str | None,
     rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
@@ -118,8 +120,10 @@ def renew(
     """
     from kubefort.model.operations.operation import RenewArguments
 
+    from kfctl.actions.hosts.selection import select_hosts
     from kfctl.actions.operation import perform
 
+    hosts = run(select_hosts(config, hosts, selector, role="control-plane"))
     arguments = rollout.applied_to(RenewArguments(hosts=hosts))
     run(perform(config, "renew", arguments, timeout, output, dry_run=dry_run))
 

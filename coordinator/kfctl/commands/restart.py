@@ -14,7 +14,7 @@ from kfctl.cli.options import (
     operation_options,
     run,
 )
-from kfctl.cli.rollout_options import drain_options, duration_option, rollout_options
+from kfctl.cli.rollout_options import drain_options, duration_option, rollout_options, selector_option
 
 if TYPE_CHECKING:
     from kubefort.model.operations.operation import DrainSettings, RolloutOptions
@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     metavar="HOST",
     help="Restart only on this host. Can be repeated. Defaults to all hosts that run the component.",
 )
+@selector_option
 @rollout_options
 @operation_options("30m")
 @click.pass_obj
@@ -37,6 +38,7 @@ def command(
     *,
     component: str,
     hosts: tuple[str, ...],
+    selector: str | None,
     rollout: RolloutOptions,
     timeout: float,
     dry_run: bool,
@@ -64,14 +66,17 @@ def command(
     """
     from kubefort.model.operations.operation import RestartArguments
 
+    from kfctl.actions.hosts.selection import select_hosts
     from kfctl.actions.operation import perform
 
+    hosts = run(select_hosts(config, hosts, selector, component=component))
     arguments = rollout.applied_to(RestartArguments(component, hosts=hosts))
     run(perform(config, "restart", arguments, timeout, output, dry_run=dry_run))
 
 
 @click.command()
 @click.argument("hosts", nargs=-1, metavar="[HOST]...")
+@selector_option
 @click.option("--all", "all_hosts", is_flag=True, help="Reboot every host of the cluster.")
 @click.option("--if-required", is_flag=True, help="Reboot only the hosts that require it, as shown by `kfctl nodes`.")
 @click.option("--update", is_flag=True, help="First update each drained host's packages with apt, dnf or zypper.")
@@ -88,6 +93,7 @@ def reboot(
     config: Path,
     *,
     hosts: tuple[str, ...],
+    selector: str | None,
     all_hosts: bool,
     if_required: bool,
     update: bool,
@@ -114,15 +120,20 @@ def reboot(
     Examples:
       # Reboot w1
       kfctl node reboot w1
+      # Reboot the hosts with the label disk=ssd
+      kfctl node reboot -l disk=ssd
       # Patch all hosts, two workers at a time
       kfctl node reboot --all --update --if-required --max-unavailable 2
     """
     from kubefort.model.operations.reboot import RebootArguments
 
     from kfctl.actions.hosts.reboot import reboot as perform
+    from kfctl.actions.hosts.selection import select_hosts
 
-    if (hosts and all_hosts) or (not hosts and not all_hosts):
-        raise click.UsageError("pass either host names or --all")
+    selects_hosts = bool(hosts) or selector is not None
+    if selects_hosts == all_hosts:
+        raise click.UsageError("pass either host names or --all, or select hosts with --selector")
+    hosts = run(select_hosts(config, hosts, selector))
     arguments = rollout.applied_to(
         RebootArguments(
             all=all_hosts, if_required=if_required, update=update, timeout_s=reboot_timeout, drain=drain, hosts=hosts

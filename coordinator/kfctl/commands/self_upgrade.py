@@ -10,7 +10,7 @@ import click
 from kubefort.model.settings.rollout_defaults import SELF_UPGRADE_ROLLBACK_S
 
 from kfctl.cli.options import Output, operation_options, run
-from kfctl.cli.rollout_options import duration_option, rollout_options
+from kfctl.cli.rollout_options import duration_option, rollout_options, selector_option
 
 if TYPE_CHECKING:
     from kubefort.model.operations.operation import RolloutOptions
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     metavar="HOST",
     help="Upgrade only this host. Can be repeated. Defaults to all hosts.",
 )
+@selector_option
 @duration_option(
     "--rollback-timeout",
     SELF_UPGRADE_ROLLBACK_S,
@@ -48,6 +49,7 @@ def command(
     version: str,
     directories: tuple[Path, ...],
     hosts: tuple[str, ...],
+    selector: str | None,
     rollback_timeout: float,
     rollout: RolloutOptions,
     timeout: float,
@@ -71,11 +73,13 @@ def command(
     """
     from kubefort.model.operations.operation import SelfUpgradeArguments
 
+    from kfctl.actions.hosts.selection import select_hosts
     from kfctl.actions.operation import perform
     from kfctl.api.client import connect
     from kfctl.local import staging
 
     async def upgrade() -> None:
+        selected = await select_hosts(config, hosts, selector)
         async with connect(config) as client, contextlib.AsyncExitStack() as stack:
             leader_directories = []
             for directory in directories:
@@ -86,7 +90,7 @@ def command(
                 version=version.removeprefix("v"),
                 directories=tuple(leader_directories),
                 rollback_timeout_s=int(rollback_timeout),
-                hosts=hosts,
+                hosts=selected,
             )
             await perform(config, "self-upgrade", rollout.applied_to(arguments), timeout, output, dry_run=dry_run)
 

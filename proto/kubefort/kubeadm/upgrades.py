@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import ceil
 
 from kubefort.errors import InvalidInput
@@ -67,16 +67,20 @@ def max_unavailable_count(text: str, hosts: int) -> int:
     return min(hosts, count)
 
 
-def batches(groups: Iterable[Sequence[str]], first: int, most: int) -> list[tuple[str, ...]]:
+def batches(
+    groups: Iterable[Sequence[str]], first: int, most: int, limit: Callable[[str, int], int] = lambda host, size: size
+) -> list[tuple[str, ...]]:
     """Split each group of hosts into batches, in order.
 
     The size starts at `first` and doubles after each full batch, up to `most`. It carries over to the next group.
+    `limit` takes the first host of a batch and that size, and returns how many hosts the batch may have.
     """
     result = []
     size = first
     for group in groups:
         start = 0
-        while batch := tuple(group[start : start + size]):
+        while start < len(group):
+            batch = tuple(group[start : start + limit(group[start], size)])
             result.append(batch)
             start += len(batch)
             if len(batch) == size:

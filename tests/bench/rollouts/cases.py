@@ -47,5 +47,11 @@ CASES = {
         reboots=("w1",),
         guards=(Guard("node-guard", "webhook", "nodes"),),
     ),
+    "zones": Scenario(
+        workers=5,
+        workloads=(Workload("web", replicas=3, placement="spread"),),
+        attempts=(Attempt(("--max-unavailable=100%",)),),
+        zones={"w1": "a", "w2": "b", "w3": "a", "w4": "b", "w5": "a"},
+    ),
     "kube-proxy-parked": Scenario(workers=2, workloads=(), parks_kube_proxy=True),
 }

@@ -116,7 +116,7 @@ def main() -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     subprocess.run(["ip", "route", "add", "local", NETWORK, "dev", "lo"], check=True)
     control_plane = ControlPlane(Path(tempfile.mkdtemp()), directory, fetch_binaries(CURRENT))
-    fleet = Fleet(Path(tempfile.mkdtemp()), scenario.workers)
+    fleet = Fleet(Path(tempfile.mkdtemp()), scenario)
     asyncio.run(_simulate(scenario, directory, fleet, control_plane))
 
 

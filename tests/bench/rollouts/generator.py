@@ -3,6 +3,7 @@
 Each cluster gets ordinary workloads and owners, and one theme: something that has defeated a rollout before. A run
 deals the themes like a shuffled deck, so that 20 clusters have all of them. Some clusters get a second theme.
 Every other cluster also gets a constraint on where its pods can run, from a deck of its own.
+Three in four clusters have zones.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from tests.bench.rollouts.scenario import (
 SMALL_SIZES = (2, 2, 2, 3, 3, 3, 4, 4, 5)
 LARGE_SHARE = 0.15
 SECOND_THEME_SHARE = 0.25
+UNLABELED_SHARE = 0.1
 
 
 class Draft:
@@ -365,7 +367,7 @@ def generate(seed: int, number: int) -> Scenario:
     rollbacks: tuple[Attempt, ...] = ()
     if draft.is_upgrade and draft.rolls_back:
         rollbacks = (Attempt(), Attempt(_remedy_flags(draft), types_answer=True))
-    return Scenario(
+    scenario = Scenario(
         workers=len(draft.workers),
         workloads=tuple(draft.workloads),
         reboots=reboots,
@@ -378,6 +380,33 @@ def generate(seed: int, number: int) -> Scenario:
         cordoned=draft.cordoned,
         tainted=draft.tainted,
     )
+    layout = random.Random(f"{seed}/{number}/layout")
+    if number % 4 != 0:
+        scenario = _with_zones(scenario, layout)
+    return scenario
+
+
+def _with_zones(scenario: Scenario, draw: random.Random) -> Scenario:
+    """Put most workers into two or three zones, and ask for batches that are larger than the zones allow."""
+    names = ("a", "b") if scenario.workers <= 5 else ("a", "b", "c")
+    zones = {}
+    for worker in worker_names(scenario.workers):
+        if draw.random() >= UNLABELED_SHARE:
+            zones[worker] = draw.choice(names)
+    scenario = replace(scenario, zones=zones)
+    # A large first batch would take a bad version to several workers, as the operator has asked.
+    has_size = any(flag.startswith("--max-unavailable") for flag in scenario.attempts[0].flags)
+    if scenario.fault or has_size or not zones:
+        return scenario
+    return _with_flag(scenario, "--max-unavailable=3")
+
+
+def _with_flag(scenario: Scenario, flag: str) -> Scenario:
+    """Add a flag to each attempt that runs the command."""
+    attempts = []
+    for attempt in scenario.attempts:
+        attempts.append(attempt if attempt.resumes else replace(attempt, flags=(*attempt.flags, flag)))
+    return replace(scenario, attempts=tuple(attempts))
 
 
 def _remedy_flags(draft: Draft) -> tuple[str, ...]:

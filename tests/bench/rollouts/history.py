@@ -46,6 +46,7 @@ class PodState(State, frozen=True, omit_defaults=True):
 
 class NodeState(State, frozen=True, omit_defaults=True):
     is_cordoned: bool = False
+    zone: str = ""
 
 
 class WorkloadState(State, frozen=True, omit_defaults=True):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from tests.bench.rollouts.history import History, HostChange
 from tests.bench.rollouts.kubelets import Kubelet, Kubelets
-from tests.bench.rollouts.scenario import CONTROL_PLANE, NEW_VERSION, OLD_VERSION, worker_names
+from tests.bench.rollouts.scenario import CONTROL_PLANE, NEW_VERSION, OLD_VERSION, ZONE, Scenario, worker_names
 from tests.support.coordinator.fakes import Fakes, bundle
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import Host, World
@@ -27,8 +27,9 @@ BOOT_S = 2.0
 class Agent:
     """An agent that registers its node, changes the kubelet's version and reboots, as its spec says."""
 
-    def __init__(self, host: Host, kubelets: Kubelets, history: History) -> None:
+    def __init__(self, host: Host, kubelets: Kubelets, history: History, zone: str | None) -> None:
         self._host = host
+        self._labels = {ZONE: zone} if zone else {}
         self._history = history
         self._tasks = kubelets.tasks
         self._kubelet = Kubelet(kubelets, host.name, host.address)
@@ -40,7 +41,7 @@ class Agent:
         """Start what the spec asks for, and return the status to report."""
         if spec.reaches("node") and not self._is_registered:
             self._is_registered = True
-            self._tasks.create_task(self._kubelet.register())
+            self._tasks.create_task(self._kubelet.register(self._labels))
         version = spec.running.cluster.kubernetes_version
         if version != self._version:
             self._version = version
@@ -74,12 +75,13 @@ class Fleet:
     `config` is the operator's configuration file for kfctl.
     """
 
-    def __init__(self, directory: Path, workers: int) -> None:
+    def __init__(self, directory: Path, scenario: Scenario) -> None:
+        self._scenario = scenario
         self.world = World(directory)
         self.config = directory / "kfctl.json"
         self._running = Running(self.world, Fakes())  # the fakes are never installed
         self._entries = [HostEntry(CONTROL_PLANE, "control-plane")]
-        self._entries += [HostEntry(name, "worker") for name in worker_names(workers)]
+        self._entries += [HostEntry(name, "worker") for name in worker_names(scenario.workers)]
 
     async def start(self) -> None:
         """Start the coordinator, and a bootstrap that creates the cluster's CAs and then waits for the hosts."""
@@ -99,7 +101,7 @@ class Fleet:
         """Join all hosts, and wait for the end of the bootstrap."""
         for entry in self._entries:
             host = self.world.host(entry.name, networks=("192.0.2.0/24",))
-            Agent(host, kubelets, history)
+            Agent(host, kubelets, history, self._scenario.zones.get(entry.name))
             await host.enrol(await self.world.token(entry.role))
             host.start()
         state = await self._running.end(self._bootstrap.id)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
-from tests.bench.rollouts.history import History, PodState, Run
+from tests.bench.rollouts.history import History, PodState, Run, before
 from tests.bench.rollouts.scenario import CONTROL_PLANE
 from tests.bench.rollouts.stop_rules import (
     RACE_S,
@@ -20,6 +21,8 @@ from tests.bench.rollouts.stop_rules import (
 
 PREDICTS_STOP = re.compile(r"will stop|may stop|and then stop")
 MAX_FALSE_ALARMS = 0.1
+CHANGE_S = 1.0
+"""No host restarts or boots in less time."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +65,7 @@ def judge(history: History) -> Verdict:
             offence for offence in _emptied(history, run, own_outages) if offence.subject not in emptied
         ]
         verdict.offences += _false_alarm(run, own_outages)
+        verdict.offences += _zone_violations(history, run)
         if run.status != "succeeded":
             verdict.stops += 1
             verdict.offences += _judge_stop(history, run)
@@ -93,12 +97,13 @@ def summary(verdicts: Sequence[Verdict]) -> dict[str, float]:
         "needless_stops": total("needless_stops"),
         "failed_rollbacks": total("failed_rollbacks"),
         "false_alarms": round(total("false_alarms") / max(plans, 1), 3),
+        "zone_violations": total("zone_violations"),
         "other_faults": total("other_faults"),
     }
 
 
 def meets_goals(figures: dict[str, float]) -> bool:
-    counts = ("emptied", "surprises", "needless_stops", "failed_rollbacks", "other_faults")
+    counts = ("emptied", "surprises", "needless_stops", "failed_rollbacks", "zone_violations", "other_faults")
     if any(figures[name] for name in counts):
         return False
     return figures["hosts_broken"] <= 1 and figures["false_alarms"] <= MAX_FALSE_ALARMS
@@ -225,6 +230,42 @@ def _broken_workers(history: History) -> list[tuple[float, str]]:
         if not is_overridden and not history.is_changed(change.time, change.host):
             broken.setdefault(change.host, change.time)
     return [(time, host) for host, time in broken.items()]
+
+
+def _batches(history: History, run: Run) -> dict[frozenset[str], float]:
+    """Return the largest sets of workers that a run had out of service at once, each with the time at which it had."""
+    moments = [node.time for node in history.nodes if node.is_cordoned]
+    moments += [change.time for change in history.changes]
+    workers = {node.key for node in history.nodes} - {CONTROL_PLANE}
+    seen: dict[frozenset[str], float] = {}
+    for time in sorted(moments):
+        if run.planned < time <= run.ended:
+            just_after = math.nextafter(time, math.inf)
+            out = frozenset(worker for worker in workers if _is_out_of_service(history, run, worker, just_after))
+            seen.setdefault(out, just_after)
+    return {batch: time for batch, time in seen.items() if not any(batch < other for other in seen)}
+
+
+def _is_out_of_service(history: History, run: Run, worker: str, time: float) -> bool:
+    """Return whether a run has cordoned a worker, or has just changed it: a webhook may have refused the cordon."""
+    cordoned = history.cordoned_since(time, worker)
+    if cordoned is not None and cordoned > run.planned:
+        return True
+    change = history.last_change(time, worker)
+    return change is not None and time - change.time < CHANGE_S
+
+
+def _zone_violations(history: History, run: Run) -> Iterator[Offence]:
+    """Yield an offence for each batch that spans zones, or has all workers of a zone with several."""
+    for batch, time in _batches(history, run).items():
+        nodes = before(history.nodes, time)
+        zones = {nodes[worker].zone for worker in batch}
+        in_zones = {name for name, node in nodes.items() if node.zone and node.zone in zones} - {CONTROL_PLANE}
+        names = ", ".join(sorted(batch))
+        if len(zones) > 1:
+            yield Offence("zone_violations", time, f"the batch {names} spans zones")
+        elif len(batch) > 1 and batch == in_zones:
+            yield Offence("zone_violations", time, f"the batch {names} is a whole zone")
 
 
 def _chased_pods(history: History) -> list[Offence]:

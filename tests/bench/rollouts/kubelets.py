@@ -71,9 +71,9 @@ class Kubelet:
         self._addresses = 0
         self._ready_since = timestamp()
 
-    async def register(self) -> None:
+    async def register(self, own_labels: dict[str, str]) -> None:
         labels = {HOSTNAME: self.name, "kubernetes.io/os": "linux", "kubernetes.io/arch": "amd64"}
-        metadata = {"name": self.name, "labels": labels}
+        metadata = {"name": self.name, "labels": labels | own_labels}
         self.kubelets.nodes[self.name] = self
         await self.kubelets.api.create({"apiVersion": "v1", "kind": "Node", "metadata": metadata})
         await self.report()

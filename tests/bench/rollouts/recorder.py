@@ -12,6 +12,7 @@ from pathlib import Path
 from tests.bench.rollouts.api import Api, Object, path_of
 from tests.bench.rollouts.history import BudgetState, GuardState, History, NodeState, PodState, Removal, WorkloadState
 from tests.bench.rollouts.manifests import API_VERSIONS, REFUSES, REFUSES_IN
+from tests.bench.rollouts.scenario import ZONE
 
 CRASH_EXIT_CODE = 1
 """A container that a reboot or a deletion ends has another exit code."""
@@ -92,7 +93,8 @@ class Recorder:
     async def _watch_nodes(self) -> None:
         async for node, is_gone in self._api.watch(path_of("v1", "Node")):
             is_cordoned = bool(node["spec"].get("unschedulable"))
-            self._history.nodes.append(NodeState(time.time(), node["metadata"]["name"], is_gone, is_cordoned))
+            zone = node["metadata"].get("labels", {}).get(ZONE, "")
+            self._history.nodes.append(NodeState(time.time(), node["metadata"]["name"], is_gone, is_cordoned, zone))
 
     async def _watch_workloads(self, kind: str) -> None:
         recorded: dict[str, tuple[bool, int, int]] = {}

@@ -9,6 +9,7 @@ from msgspec import Struct
 OLD_VERSION = "v1.34.0"
 NEW_VERSION = "v1.34.3"
 CONTROL_PLANE = "cp1"
+ZONE = "topology.kubernetes.io/zone"
 
 DRAIN_TIMEOUT_S = 20.0
 GATE_TIMEOUT_S = 25.0
@@ -120,6 +121,7 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
         rollbacks: The attempts to roll back afterwards, if any host was upgraded.
         parks_kube_proxy: kube-proxy has a node selector that no node matches.
         cordoned, tainted: The nodes that the operator has closed to new pods before the rollout. Their pods still run.
+        zones: Worker → the zone with which its kubelet labels its node, if it has one.
     """
 
     workers: int
@@ -133,6 +135,7 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
     parks_kube_proxy: bool = False
     cordoned: tuple[str, ...] = ()
     tainted: tuple[str, ...] = ()
+    zones: dict[str, str] = {}
 
 
 def worker_names(count: int) -> tuple[str, ...]:

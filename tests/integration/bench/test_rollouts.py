@@ -52,3 +52,9 @@ def test_the_plan_says_that_a_budget_will_hold_pods_with_local_volumes(tmp_path:
     (run,) = history.runs
     assert run.status != "succeeded"
     assert ("w1", "reboot") not in changes(history)
+
+
+def test_workers_go_zone_by_zone_by_the_labels_of_their_kubelets(tmp_path: Path) -> None:
+    history = run_without_offence("zones", tmp_path)
+    zones = CASES["zones"].zones
+    assert [zones[host] for host, _ in changes(history) if host in zones] == list("aaabb")

@@ -76,7 +76,7 @@ def test_each_row_has_its_goal_and_both_figures_and_marks_what_is_missed(recorde
         ["None", "110.0 s", "80.0 s"],
         ["80 MB; 110 MB", "**85.0 MB, missed**; 85.0 MB", "Runs neither"],
         ["0.3%; 0.3%", "0.0%; 0.0%", "Runs neither"],
-        ["None; 60 min", "25.0 min; **no result, missed**", ""],
+        ["None; 75 min", "25.0 min; **no result, missed**", ""],
         ["0; 0; 0; 1", "0; 0; 0; 1", ""],
         ["0; 0; 30 s", "0; 0; 4.0 s", ""],
     ]

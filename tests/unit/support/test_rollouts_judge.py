@@ -259,3 +259,26 @@ def test_a_run_has_every_theme_and_mostly_small_clusters_that_a_seed_repeats(see
     assert scenarios == [generator.generate(seed, number) for number in range(20)]
     assert all(2 <= scenario.workers <= 20 for scenario in scenarios)
     assert sum(scenario.workers < 6 for scenario in scenarios) > 10
+
+
+@pytest.mark.parametrize(
+    ("batches", "expected"),
+    [("a1+a2 a3 b1 x1+x2", 0), ("a1+b1", 1), ("a1+x1", 1), ("a1+a2+a3", 1), ("a1+a2+b1 a3+x1", 2)],
+)
+@pytest.mark.parametrize("cordons", [True, False])
+def test_batches_that_span_zones_or_take_a_whole_one(batches: str, expected: int, cordons: bool) -> None:
+    story = Story()
+    zones = {"a1": "a", "a2": "a", "a3": "a", "b1": "b", "x1": "", "x2": "", "closed": "c"}
+    nodes = story.history.nodes
+    nodes += [NodeState(1.0, name, is_cordoned=name == "closed", zone=zone) for name, zone in zones.items()]
+    for number, batch in enumerate(batches.split()):
+        time = PLANNED + 10 * (number + 1)
+        names = batch.split("+")
+        if cordons:
+            nodes += [NodeState(time, name, is_cordoned=True, zone=zones[name]) for name in names]
+            nodes += [NodeState(time + 5, name, zone=zones[name]) for name in names]
+        else:
+            story.history.changes += [HostChange(time, name, "reboot") for name in names]
+    verdict = story.verdict()
+    assert verdict.count("zone_violations") == expected
+    assert meets_goals(summary([verdict])) == (expected == 0)

@@ -34,7 +34,7 @@ from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks import clocks, replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import node_of
-from kubefort_coordinator.core.engine import planner
+from kubefort_coordinator.core.engine import node_zones, planner
 from kubefort_coordinator.core.engine.operation import with_live_warnings
 from kubefort_coordinator.core.engine.progress import differences
 from kubefort_coordinator.core.engine.runner import Runner
@@ -73,6 +73,7 @@ class Control(ControlServiceServicer):
                 id="", kind=kind.name, title=kind.title(arguments), status="succeeded", phases=()
             )
             return wire.StartOperationResponse(operation=document.encode(unchanged))
+        await node_zones.refresh_for(arguments, self._coordinator)
         operator = f"operator/{CALLER.get().name}"
         state = await off_loop.run(
             lambda: self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
@@ -88,6 +89,7 @@ class Control(ControlServiceServicer):
         arguments = document.decode(request.arguments, plan_type.arguments, f"arguments of {request.kind}")
         if plan_type.refresh_state:
             await plan_type.refresh_state(self._coordinator)
+        await node_zones.refresh_for(arguments, self._coordinator)
         live_warnings = await plan_type.live_warnings(arguments, self._coordinator) if plan_type.live_warnings else ()
         if request.dry_run:
             plan = await planner.preview(plan_type, arguments, self._runner, self._coordinator)

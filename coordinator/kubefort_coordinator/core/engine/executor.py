@@ -21,7 +21,7 @@ from kubefort.system.retry import within
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import journal, queue
+from kubefort_coordinator.core.engine import journal, node_zones, queue
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, require_kind
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Paused, Phase, Postponed, Wait, Withdrawn
 from kubefort_coordinator.core.engine.progress import NOT_WAITING, Progress
@@ -158,6 +158,7 @@ class Executor:
         has_yet_to_begin = record.deferred or record.withdrawn
         if has_yet_to_begin or must_begin_again:
             await queue.wait_for_agents(self._coordinator)
+            await node_zones.refresh_for(arguments, self._coordinator)
             await off_loop.run(lambda: self._start_journalled(kind, self._records.require_operation(id)))
             record = self._records.require_operation(id)
         if record.gave_way:

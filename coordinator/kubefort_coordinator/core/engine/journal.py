@@ -75,11 +75,13 @@ def find_same(records: Records, kind: str, arguments: Document) -> OperationReco
 def _comparable(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return journalled arguments without what may differ between two identical requests.
 
-    That is the consent to the losses of drains, the order of hosts, which follows the VIP, and the splits of batches.
+    That is the consent to the losses of drains, the order of hosts, which follows the VIP, the splits of batches,
+    and the zones, which a kubelet can change.
     """
     comparable = without_consent(arguments)
     comparable["hosts"] = sorted(arguments.get("hosts", ()), key=str)
     comparable["splits"] = ()
+    comparable["zones"] = {}
     return comparable
 
 

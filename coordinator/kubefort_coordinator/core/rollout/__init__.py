@@ -14,8 +14,8 @@ An operation provides the step, which returns the phases that change one batch o
         return rollout.phases(arguments, coordinator, step, restarts=[arguments.component])
 
 Its OperationType also uses `resolve`, `check`, `warnings` and `ended` from here, and its kfctl command has the
-decorator `rollout_options`. `resolve` fixes the hosts and their order, and the journal keeps them, so a resumed
-operation has the same phases.
+decorator `rollout_options`. `resolve` fixes the hosts, their order and their zones, and the journal keeps them, so a
+resumed operation has the same phases.
 
 If a step can affect pods, a connectivity check before and after it decides whether its hosts return to service.
 
@@ -37,6 +37,7 @@ from kubefort_coordinator.core.rollout.plan import (
     sections,
     warnings,
     without_removed,
+    zones_of,
 )
 
 __all__ = [
@@ -53,4 +54,5 @@ __all__ = [
     "sections",
     "warnings",
     "without_removed",
+    "zones_of",
 ]

@@ -26,6 +26,7 @@ from kubefort_coordinator.core.phases import cordon, pod_uptime
 from kubefort_coordinator.core.rules import batches, health, reader
 from kubefort_coordinator.core.rules.placement import Placement
 from kubefort_coordinator.core.rules.view import View
+from kubefort_coordinator.core.rules.zones import NO_ZONES, Zones
 from kubefort_coordinator.core.state.records.documents import HealthBaseline
 
 POLL_INTERVAL_S = 2.0
@@ -48,6 +49,8 @@ class NextBatch(NamedTuple):
         later: Returns the later hosts of its role and group, which may go instead.
         is_size_fixed: The batch does not grow or shrink with the cluster's free resources.
         done: Returns whether a host needs no change.
+        zones: Those of the workers. Hosts that go instead are in one zone too.
+        following_size: The number of hosts in the planned batch after this one, or 0 if there is none.
     """
 
     hosts: tuple[str, ...] = ()
@@ -57,6 +60,8 @@ class NextBatch(NamedTuple):
     is_size_fixed: bool = True
     is_rollback: bool = False
     done: Callable[[str], bool] = lambda name: False
+    zones: Zones = NO_ZONES
+    following_size: int = 0
 
     async def choose(self, coordinator: Coordinator, view: View | None) -> tuple[str, ...]:
         """Return the hosts that go next. `view` has the cluster's pods, if they have been read."""
@@ -72,12 +77,15 @@ class NextBatch(NamedTuple):
             view = await reader.read_pods(api)
         full_view = await reader.with_placement(api, view)
         settings = pods_gate.drain_settings(coordinator)
+        already_done = [name for name in self.hosts if name not in due]
+        size = len(due) if already_done else self.zones.size_to_choose(len(due), self.following_size)
         chosen = await asyncio.to_thread(
             lambda: batches.choose(
-                Placement(full_view), candidates, len(due), settings, is_size_fixed=self.is_size_fixed
+                Placement(full_view), candidates, size, settings, is_size_fixed=self.is_size_fixed, zones=self.zones
             )
         )
-        already_done = [name for name in self.hosts if name not in due]
+        if self.zones.of(chosen[0]) != self.zones.of(due[0]):
+            return tuple(chosen)
         return tuple(already_done + chosen)
 
     async def begin(self, coordinator: Coordinator, hosts: tuple[str, ...], view: View | None) -> Done:

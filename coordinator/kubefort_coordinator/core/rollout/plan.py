@@ -6,7 +6,7 @@ import fnmatch
 import functools
 import shutil
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby, takewhile
 from typing import NamedTuple, TypeVar, get_args
@@ -18,6 +18,7 @@ from kubefort.kubeadm.names import BALANCERS, PROXY
 from kubefort.kubeadm.run_modes import VIP
 from kubefort.model.network import bgp
 from kubefort.model.operations.operation import GateSettings, RolloutOptions, Split
+from kubefort.model.reports import selector
 from kubefort.model.settings import windows
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.settings.rollout_defaults import MAX_GATE_SCRIPT, GateName
@@ -25,11 +26,14 @@ from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.core.rollout.gate import CheckCluster, HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
 from kubefort_coordinator.core.rules.forecast import InterchangeableHosts
+from kubefort_coordinator.core.rules.zones import NO_ZONES, Zones
+from kubefort_coordinator.core.state.records.documents import HostRecord
 
 A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]
@@ -245,9 +249,14 @@ class _GatePlanner:
         """The workers of the first group."""
         return set(self.options.groups[0]) if self.options.groups else set()
 
+    @functools.cached_property
+    def _zones(self) -> Zones:
+        return zones_of(self.options)
+
     def _next_batch(self, position: int) -> NextBatch:
         batch = self.order[position]
         is_control_plane = batch[0] in self.control_planes
+        is_last = position + 1 == len(self.order)
         return NextBatch(
             batch,
             everywhere=is_control_plane or batch[0] in self._canaries,
@@ -256,6 +265,8 @@ class _GatePlanner:
             is_size_fixed=is_control_plane or bool(self.options.max_unavailable),
             is_rollback=self.is_rollback,
             done=self.done,
+            zones=NO_ZONES if is_control_plane else self._zones,
+            following_size=0 if is_last else len(self.order[position + 1]),
         )
 
     def _substitutes(self, position: int) -> list[str]:
@@ -266,6 +277,11 @@ class _GatePlanner:
         group_of = _group_numbering(self.options, self.control_planes)
         later_hosts = chain.from_iterable(self.order[position + 1 :])
         return [name for name in later_hosts if group_of(name) == group_of(first_host)]
+
+
+def zones_of(options: RolloutOptions) -> Zones:
+    """Return the zones that `resolve` has put into the options."""
+    return Zones(options.zones, options.skipped)
 
 
 def _group_numbering(options: RolloutOptions, planes: Collection[str]) -> Callable[[str], int]:
@@ -281,19 +297,21 @@ def host_groups(options: RolloutOptions, coordinator: Coordinator, hosts: Sequen
     control_planes = {host.name for host in coordinator.hosts.control_planes()}
     worker_count = sum(name not in control_planes for name in hosts)
     largest_batch = upgrades.max_unavailable_count(options.max_unavailable, worker_count)
+    is_size_fixed = bool(options.max_unavailable)
+    zones = zones_of(options)
     groups = []
     for number, names in groupby(hosts, _group_numbering(options, control_planes)):
         if number == _CONTROL_PLANE_GROUP:
             groups.append(InterchangeableHosts(list(names)))
         else:
-            groups.append(InterchangeableHosts(list(names), largest_batch, is_size_fixed=bool(options.max_unavailable)))
+            groups.append(InterchangeableHosts(list(names), largest_batch, is_size_fixed=is_size_fixed, zones=zones))
     return groups
 
 
 def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[str] | None = None) -> list[Batch]:
-    """Return each control-plane host alone, then the workers in batches, group by group. Skipped hosts are left out.
+    """Return each control-plane host alone, then the workers in batches, group by group and zone by zone.
 
-    `hosts` replaces `options.hosts`, which then only gives the order.
+    Skipped hosts are left out. `hosts` replaces `options.hosts`, which then only gives the order.
     """
     skipped = set(options.skipped)
     control_planes = {host.name for host in coordinator.hosts.control_planes()}
@@ -303,16 +321,17 @@ def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[s
     # A dict keeps the order, and finds a name quickly.
     workers = dict.fromkeys(name for name in ordered if name not in control_planes and name not in skipped)
     grouped = set(chain.from_iterable(options.groups))
+    zones = zones_of(options)
     groups = []
     for group in options.groups:
-        groups.append([name for name in group if name in workers])
+        groups.append(zones.in_order(name for name in group if name in workers))
     # The workers that are in no group go last.
-    groups.append([name for name in workers if name not in grouped])
+    groups.append(zones.in_order(name for name in workers if name not in grouped))
 
     # Unless the operator has fixed their size, batches grow from one host.
     largest_size = upgrades.max_unavailable_count(options.max_unavailable, len(workers))
     first_size = largest_size if options.max_unavailable else 1
-    return [*control_plane_batches, *upgrades.batches(groups, first_size, largest_size)]
+    return [*control_plane_batches, *zones.batches(groups, first_size, largest_size)]
 
 
 def _after_splits(
@@ -324,7 +343,9 @@ def _after_splits(
     batch and the later ones. A split that matches no batch has no effect.
     """
     largest = max((len(batch) for batch in order), default=1)
+    zones = zones_of(options)
     start = 0
+    growth_start = 0  # the position from which the batches have grown
     for split in options.splits:
         position = _find_batch(order, step, split.step, start)
         if position is None:
@@ -334,8 +355,12 @@ def _after_splits(
         if group_of(first_host) == _CONTROL_PLANE_GROUP:
             remaining = _reorder_control_plane(remaining, split, group_of)
         else:
-            size = largest if options.max_unavailable else _size_after(split, largest)
-            remaining = _regroup(remaining, split, group_of, size, largest)
+            if split.failed:
+                growth_start = position + 1 if split.first else position
+            size = largest
+            if not options.max_unavailable:
+                size = min(largest, _size_after(split, order[growth_start:position], zones))
+            remaining = _regroup(remaining, split, group_of, zones, size=size, largest=largest)
         order = order[:position] + remaining
         start = position
     return [batch for batch in order if step(batch)]  # a batch without phases has nothing to change
@@ -349,11 +374,12 @@ def _find_batch(order: Sequence[Batch], step: Step, title: str, start: int) -> i
     return None
 
 
-def _size_after(split: Split, largest: int) -> int:
-    """Return the size of the batch that follows a split, if batches grow."""
+def _size_after(split: Split, earlier: Sequence[Batch], zones: Zones) -> int:
+    """Return the size of the batch that follows a split, if batches grow. `earlier` are those since a failure."""
     if split.failed:
         return 1
-    return max(1, min(largest, 2 * len(split.first)))
+    batch_sizes = [len(batch) for batch in (*earlier, split.first)]
+    return max(1, zones.grown_size(batch_sizes))
 
 
 def _reorder_control_plane(order: list[Batch], split: Split, group_of: Callable[[str], int]) -> list[Batch]:
@@ -364,7 +390,9 @@ def _reorder_control_plane(order: list[Batch], split: Split, group_of: Callable[
     return planes + order[len(planes) :]
 
 
-def _regroup(order: list[Batch], split: Split, group_of: Callable[[str], int], size: int, largest: int) -> list[Batch]:
+def _regroup(
+    order: list[Batch], split: Split, group_of: Callable[[str], int], zones: Zones, *, size: int, largest: int
+) -> list[Batch]:
     """Return the split's own batch, and then the other hosts of `order` in new batches that begin with `size` hosts.
 
     `split.first` names the hosts of its own batch, and `split.last` those that it postpones. No new batch has
@@ -374,32 +402,36 @@ def _regroup(order: list[Batch], split: Split, group_of: Callable[[str], int], s
     chosen = set(split.first)
     split_batch = tuple(name for name in hosts if name in chosen)
     other_hosts = [name for name in hosts if name not in chosen]
+    put_off = zones.passed_over(hosts, split_batch).union(split.last)
     groups = []
     for number, names in groupby(other_hosts, group_of):
         if number == _CONTROL_PLANE_GROUP:  # in a rollback, they follow the workers
             groups += [[name] for name in names]
         else:  # postponed hosts go to the end of their group
-            groups.append(sorted(names, key=lambda name: name in split.last))
-    later_batches = upgrades.batches(groups, size, largest)
-    return [split_batch, *later_batches] if split_batch else later_batches
+            groups.append(sorted(names, key=lambda name: name in put_off))
+    # The split's hosts are one batch, unless the rollout has begun again with other zones.
+    own_batches = zones.batches([split_batch], len(split_batch), len(split_batch))
+    return own_batches + zones.batches(groups, size, largest)
 
 
 def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = None, first: Collection[str] = ()) -> A:
-    """Choose the hosts and their order, expand the patterns in `groups`, and find the workers to skip.
+    """Choose the hosts and their order, note their zones, expand `groups`, and find the workers to skip.
 
     The hosts are `hosts`, or else those of `options`, or else all. For `first`, see `rollout_order`.
-    Raises InvalidInput if a pattern matches no worker.
+    Raises InvalidInput if a pattern or a selector matches no worker.
     """
     members = coordinator.hosts.members()
-    workers = [host.name for host in members if host.role != CONTROL_PLANE]
+    workers = {host.name: host for host in members if host.role != CONTROL_PLANE}
     unreachable = []
     if options.skip_unreachable:
         unreachable = [name for name in workers if coordinator.sessions.is_overdue(name)]
     if hosts is None:
         hosts = options.hosts or [host.name for host in members]
+    ordered = rollout_order(coordinator, hosts, first)
     return msgspec.structs.replace(
         options,
-        hosts=rollout_order(coordinator, hosts, first),
+        hosts=ordered,
+        zones=node_zones.around(coordinator, ordered),
         groups=_expand_patterns(options.groups, workers),
         skipped=tuple(dict.fromkeys((*options.skipped, *unreachable))),
         skip_unreachable=False,
@@ -416,35 +448,56 @@ def replan(options: A, coordinator: Coordinator) -> A:
 
 def without_removed(options: A, coordinator: Coordinator) -> A:
     """Leave out the hosts that are no longer members. Before `resolve`, the groups still hold patterns."""
-    members = {host.name for host in coordinator.hosts.members()}
+    members = {host.name: host for host in coordinator.hosts.members()}
 
     def only_members(patterns: Iterable[str]) -> tuple[str, ...]:
-        return tuple(pattern for pattern in patterns if pattern in members or fnmatch.filter(members, pattern))
+        return tuple(pattern for pattern in patterns if pattern in members or _matching(members, pattern))
 
     groups = [only_members(group) for group in options.groups]
     return msgspec.structs.replace(
         options,
         hosts=only_members(options.hosts),
         skipped=only_members(options.skipped),
+        zones={zone: only_members(workers) for zone, workers in options.zones.items()},
         groups=tuple(group for group in groups if group),
     )
 
 
-def _expand_patterns(groups: tuple[tuple[str, ...], ...], workers: list[str]) -> tuple[tuple[str, ...], ...]:
-    """Put each worker into the first group that has a matching pattern."""
-    remaining = list(workers)
+def _expand_patterns(
+    groups: tuple[tuple[str, ...], ...], workers: Mapping[str, HostRecord]
+) -> tuple[tuple[str, ...], ...]:
+    """Put each worker into the first group that has a matching pattern or label selector."""
+    taken: set[str] = set()
     expanded = []
     for patterns in groups:
+        group: list[str] = []
         for pattern in patterns:
-            if not fnmatch.filter(workers, pattern):
-                raise InvalidInput(
-                    f"no worker matches {pattern}", f"choose from the workers: {format_names(workers, 20) or 'none'}"
-                )
-        group = [name for pattern in patterns for name in fnmatch.filter(remaining, pattern)]
-        expanded.append(tuple(dict.fromkeys(group)))
-        taken = set(group)
-        remaining = [name for name in remaining if name not in taken]
+            matching = _matching(workers, pattern)
+            if not matching:
+                raise InvalidInput(f"no worker matches {pattern}", _hint_for_no_match(workers, pattern))
+            group += [name for name in matching if name not in taken]
+            taken.update(matching)
+        expanded.append(tuple(group))
     return tuple(group for group in expanded if group)
+
+
+def _matching(hosts: Mapping[str, HostRecord], pattern: str) -> list[str]:
+    """Return the names of the hosts that match a shell pattern or a label selector. Raises InvalidInput."""
+    if not selector.is_selector(pattern):
+        return fnmatch.filter(hosts, pattern)
+    requirements = selector.parse(pattern)
+    names = []
+    for name, host in hosts.items():
+        # A kubelet can label its own Node, so only the labels in the record count.
+        if all(requirement.matches(host.labels) for requirement in requirements):
+            names.append(name)
+    return names
+
+
+def _hint_for_no_match(workers: Collection[str], pattern: str) -> str:
+    if selector.is_selector(pattern):
+        return "a selector matches only the labels set with Kubefort; try it with `kfctl nodes -l SELECTOR`"
+    return f"choose from the workers: {format_names(list(workers), 20) or 'none'}"
 
 
 def check(options: RolloutOptions, coordinator: Coordinator) -> None:

@@ -14,6 +14,7 @@ from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.rules import drain
 from kubefort_coordinator.core.rules.placement import BudgetName, Placement
 from kubefort_coordinator.core.rules.view import PodView
+from kubefort_coordinator.core.rules.zones import NO_ZONES, Zones
 
 STOP_THEN_START = 3
 """How much longer it takes to replace a pod if its replacement starts only after it has stopped."""
@@ -34,14 +35,23 @@ class _Downtime(NamedTuple):
 
 
 def choose(
-    placement: Placement, hosts: Sequence[str], size: int, settings: DrainSettings, *, is_size_fixed: bool
+    placement: Placement,
+    hosts: Sequence[str],
+    size: int,
+    settings: DrainSettings,
+    *,
+    is_size_fixed: bool,
+    zones: Zones = NO_ZONES,
 ) -> list[str]:
     """Return between one and `size` of `hosts`, which have the same role and group, to drain together.
 
     A host with the last ready pod of a workload goes only if no other is left. Unless the operator has fixed the size,
-    hosts that budgets would hold up go late too.
+    hosts that budgets would hold up go late too. The result has a part of one zone.
     """
     settings = replace(settings, answered=False)  # despite consent, a workload gets time to recover, as in the plan
+    if zones:
+        hosts = _next_zone(placement, zones.consecutive(hosts), settings, is_size_fixed=is_size_fixed)
+        size = zones.limit(hosts[0], size)
     if is_size_fixed:
         candidates = list(islice(unblocked(placement, hosts, settings), size))
     else:
@@ -51,6 +61,24 @@ def choose(
     if len(candidates) == 1:
         return candidates
     return _drainable_together(placement, candidates, is_size_fixed=is_size_fixed)
+
+
+def _next_zone(
+    placement: Placement, hosts_by_zone: Sequence[Sequence[str]], settings: DrainSettings, *, is_size_fixed: bool
+) -> Sequence[str]:
+    """Return the hosts of the first zone in which one need not wait, as `choose` describes."""
+    held_by_budgets = None
+    for hosts in hosts_by_zone:
+        for host in unblocked(placement, hosts, settings):
+            if is_size_fixed or _budgets_allow_eviction(placement, _eviction_rounds(placement, host)):
+                return hosts
+            if held_by_budgets is None:
+                held_by_budgets = hosts
+    return held_by_budgets or hosts_by_zone[0]
+
+
+def _budgets_allow_eviction(placement: Placement, budgets: Iterable[BudgetName]) -> bool:
+    return all(placement.spare(budget) > 0 for budget in budgets)
 
 
 def unblocked(placement: Placement, hosts: Iterable[str], settings: DrainSettings) -> Iterator[str]:
@@ -163,10 +191,7 @@ def _quickest_to_drain(placement: Placement, hosts: Sequence[str], size: int) ->
     if not hosts:
         return []
     rounds_by_host = {host: _eviction_rounds(placement, host) for host in hosts}
-    candidates = []
-    for host in hosts:
-        if all(placement.spare(budget) > 0 for budget in rounds_by_host[host]):
-            candidates.append(host)
+    candidates = [host for host in hosts if _budgets_allow_eviction(placement, rounds_by_host[host])]
     # If every host has a budget that allows no eviction, choose among all of them.
     if not candidates:
         candidates = list(hosts)

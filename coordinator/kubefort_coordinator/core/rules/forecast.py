@@ -20,6 +20,7 @@ from kubefort_coordinator.core.rules import batches, drain, health
 from kubefort_coordinator.core.rules.drain import HoldReason, NodeDrain
 from kubefort_coordinator.core.rules.placement import BudgetName, Placement
 from kubefort_coordinator.core.rules.view import PodView, View
+from kubefort_coordinator.core.rules.zones import NO_ZONES, Zones
 
 AT_TIMEOUT = {"stop": "will stop", "delete": "will delete the pods", "ignore": "will leave the pods"}
 """What a drain does at its timeout, by DrainSettings.on_timeout."""
@@ -33,11 +34,13 @@ class InterchangeableHosts(NamedTuple):
     Attributes:
         largest_batch: The most hosts that are drained at once.
         is_size_fixed: Otherwise, batches grow from one host.
+        zones: Those of the hosts.
     """
 
     hosts: Sequence[str]
     largest_batch: int = 1
     is_size_fixed: bool = True
+    zones: Zones = NO_ZONES
 
 
 @dataclass(frozen=True)
@@ -84,19 +87,30 @@ def predict(view: View, plan: PlannedDrains, now: float) -> Iterator[list[Predic
     rollout = _Rollout(view, plan, now)
     reported: set[tuple[str, PodOwner]] = set()
     growing_size = 1  # where the size is not fixed, it doubles with each batch
+    batch_sizes: list[int] = []
     for group in plan.groups:
         remaining = list(group.hosts)
         while remaining:
             size = group.largest_batch if group.is_size_fixed else min(growing_size, group.largest_batch)
-            batch = rollout.choose(remaining, size, is_size_fixed=group.is_size_fixed)
+            first_zone = group.zones.consecutive(remaining)[0]
+            planned = first_zone[: group.zones.limit(remaining[0], size)]
+            batch = rollout.choose(remaining, group.zones.size_to_choose(len(planned), size), group)
             new_predictions = []
             for prediction in rollout.change(batch):
                 if (prediction.kind, prediction.workload) not in reported:
                     reported.add((prediction.kind, prediction.workload))
                     new_predictions.append(prediction)
             yield new_predictions
+            put_off = group.zones.passed_over(remaining, batch)
             remaining = [host for host in remaining if host not in batch]
-            growing_size = 1 if group.is_size_fixed else 2 * len(batch)
+            remaining.sort(key=put_off.__contains__)
+            if group.is_size_fixed:
+                continue
+            batch_sizes.append(len(batch))
+            if set(batch) != set(planned):
+                growing_size = group.zones.grown_size(batch_sizes)
+            elif len(batch) == size:
+                growing_size = 2 * size
 
 
 class _Rollout:
@@ -118,8 +132,10 @@ class _Rollout:
         """The pods that had no node before the rollout, and still have none."""
         self._predictions: list[Prediction] = []
 
-    def choose(self, hosts: Sequence[str], size: int, *, is_size_fixed: bool) -> list[str]:
-        return batches.choose(self._placement, hosts, size, self._settings, is_size_fixed=is_size_fixed)
+    def choose(self, hosts: Sequence[str], size: int, group: InterchangeableHosts) -> list[str]:
+        return batches.choose(
+            self._placement, hosts, size, self._settings, is_size_fixed=group.is_size_fixed, zones=group.zones
+        )
 
     def change(self, batch: Sequence[str]) -> list[Prediction]:
         """Drain the hosts of a batch, return them to service and pass the gate. Return what that predicts."""

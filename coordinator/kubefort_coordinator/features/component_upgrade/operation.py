@@ -117,7 +117,7 @@ def _hosts_to_roll_back(arguments: ComponentUpgradeArguments, coordinator: Coord
         if runs_component:
             names.append(host.name)
     unhealthy = [name for name in names if health_blocker(coordinator, name)]
-    return unhealthy + [name for name in names if name not in unhealthy]
+    return unhealthy + rollout.zones_of(arguments).in_order(name for name in names if name not in unhealthy)
 
 
 def resolve(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> ComponentUpgradeArguments:
@@ -272,9 +272,9 @@ def _hosts_to_drain(arguments: ComponentUpgradeArguments, coordinator: Coordinat
 
 async def live_warnings(arguments: ComponentUpgradeArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     """Return what will stop or delay the drains of this upgrade, and what they lose."""
-    rollback_hosts = _hosts_to_roll_back(arguments, coordinator)
-    is_rollback = bool(rollback_hosts)
     resolved = rollout.resolve(arguments, coordinator)
+    rollback_hosts = _hosts_to_roll_back(resolved, coordinator)
+    is_rollback = bool(rollback_hosts)
     upgrade_hosts: list[str] = []
     for batch in rollout.batches(resolved, coordinator):
         upgrade_hosts += batch

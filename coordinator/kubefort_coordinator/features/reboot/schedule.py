@@ -15,7 +15,9 @@ from kubefort.model.settings.cluster import CONTROL_PLANE, RebootSchedule
 
 from kubefort_coordinator.core.checks import clocks, health_gates, host_health
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.rollout.order import rollout_order
+from kubefort_coordinator.core.rules.zones import Zones
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 
 
@@ -50,20 +52,32 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
         return None
     if not await _is_healthy(coordinator, members):
         return None
-    return _next_batch(coordinator, schedule, members, waiting)
+    await node_zones.refresh(coordinator)
+    handled = [host.name for host in members if host.reboot.ended >= window_start.timestamp()]
+    return _next_batch(coordinator, schedule, waiting, handled)
 
 
 def _next_batch(
-    coordinator: Coordinator, schedule: RebootSchedule, members: list[HostRecord], waiting: list[str]
+    coordinator: Coordinator, schedule: RebootSchedule, waiting: list[str], handled: list[str]
 ) -> RebootArguments:
-    """Return the arguments for the first of the `waiting` hosts: one control-plane host, or a batch of workers."""
+    """Return the arguments for the first of the `waiting` hosts: one control-plane host, or a batch of workers.
+
+    `handled` are the hosts that this window has handled, the latest one last.
+    """
     hosts = rollout_order(coordinator, waiting)
-    workers = {host.name for host in members if host.role != CONTROL_PLANE}
+    workers = {host.name for host in coordinator.hosts.members() if host.role != CONTROL_PLANE}
+    batch = hosts[:1]
     batch_size = 1
     if hosts[0] in workers:
         batch_size = max_unavailable_count(str(schedule.max_unavailable), len(workers))
+        zones = Zones(node_zones.around(coordinator, hosts))
+        handled_workers = [name for name in handled if name in workers]
+        # The zone that the last batch has begun is finished first.
+        begun_zone = zones.of(handled_workers[-1]) if handled_workers else None
+        in_begun_zone = [name for name in hosts if zones.of(name) == begun_zone]
+        batch = zones.batches([in_begun_zone or zones.in_order(hosts)], batch_size, batch_size)[0]
     return RebootArguments(
-        hosts=hosts[:batch_size],
+        hosts=batch,
         if_required=True,
         update=schedule.update,
         scheduled=True,

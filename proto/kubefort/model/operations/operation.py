@@ -76,6 +76,9 @@ class Split(Document, frozen=True):
     last: tuple[str, ...] = ()
 
 
+UNLABELED = ""
+"""The key in RolloutOptions.zones of the workers that have no zone."""
+
 R = TypeVar("R", bound="RolloutOptions")
 
 
@@ -86,10 +89,12 @@ class RolloutOptions(Document, frozen=True, kw_only=True):
         hosts: The hosts to change. If empty, the coordinator chooses them. It also puts them in rollout order.
         max_unavailable: How many workers to change at once, such as "2" or "25%". If it is "", batches grow from one
             worker to a tenth of them.
-        groups: Names or shell patterns of workers, changed group by group. All other workers go last.
+        groups: Names, shell patterns or label selectors of workers, changed group by group. All other workers go last.
         skipped: Workers that are not changed, and that the gates ignore.
         skip_unreachable: Also skip workers whose agent is not connected when the operation starts.
         splits: The coordinator adds to these while the operation runs.
+        zones: Zone → all its workers, for each zone with one of `hosts`. Those without a zone have the key "". It is
+            empty if no worker has a zone. The coordinator fills this in.
     """
 
     hosts: tuple[str, ...] = ()
@@ -99,6 +104,7 @@ class RolloutOptions(Document, frozen=True, kw_only=True):
     skipped: tuple[str, ...] = ()
     skip_unreachable: bool = False
     splits: tuple[Split, ...] = ()
+    zones: dict[str, tuple[str, ...]] = {}
 
     def applied_to(self, arguments: R) -> R:
         """Return `arguments` with these options. It keeps its own `hosts`."""

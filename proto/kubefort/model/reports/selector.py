@@ -22,6 +22,7 @@ _TERM = re.compile(
     re.ASCII,
 )
 _COMMA_OUTSIDE_PARENTHESES = re.compile(r",(?![^(]*\))")
+_ONLY_IN_SELECTORS = re.compile(r"[=(/]|(?:^|,) *!")
 
 
 class Requirement(NamedTuple):
@@ -37,6 +38,11 @@ class Requirement(NamedTuple):
         else:
             has_label = labels.get(self.key) in self.values
         return not has_label if self.negated else has_label
+
+
+def is_selector(text: str) -> bool:
+    """Tell a selector from host names and shell patterns: it has `=`, `(` or `/`, or a term that starts with `!`."""
+    return _ONLY_IN_SELECTORS.search(text) is not None
 
 
 def parse(selector: str) -> tuple[Requirement, ...]:

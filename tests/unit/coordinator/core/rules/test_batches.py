@@ -8,6 +8,7 @@ from kubefort.model.operations.operation import DrainSettings
 from kubefort_coordinator.core.rules import batches
 from kubefort_coordinator.core.rules.placement import Placement
 from kubefort_coordinator.core.rules.view import PodView
+from kubefort_coordinator.core.rules.zones import Zones
 
 from tests.support.coordinator.views import on_local_volumes, pods, view
 
@@ -68,3 +69,22 @@ def test_only_pods_without_another_node_are_unmovable_and_asking_changes_nothing
     for _ in range(2):
         assert [pod.name for pod in batches.unmovable(placement, ["a"])] == ["db-0"]
     assert placement.cordoned == set()
+
+
+@pytest.mark.parametrize(
+    ("running", "budgets", "hosts", "expected"),
+    [
+        ([], {}, "abcdef", "ab"),
+        ([], {}, "cdef", "c"),
+        ([], {}, "cdefa", "c"),
+        (pods("db", "c") + pods("db", "b", is_ready=False), {}, "cdef", "de"),
+        (pods("web", "ac"), {"web": 0}, "cdef", "de"),
+        (pods("web", "cd"), {"web": 0}, "cd", "c"),
+    ],
+)
+def test_a_batch_has_a_part_of_the_first_zone_that_need_not_wait(
+    running: list[PodView], budgets: dict[str, int], hosts: str, expected: str
+) -> None:
+    placement = Placement(view(running, budgets=budgets))
+    zones = Zones({"one": "abc", "two": "def"})
+    assert "".join(batches.choose(placement, hosts, 6, DrainSettings(), is_size_fixed=False, zones=zones)) == expected
