@@ -327,10 +327,11 @@ class Client:
         *,
         labels: Mapping[str, str] | None = None,
         taints: bytes | None = None,
+        pool: str | None = None,
     ) -> wire.CreateTokenResponse:
         """Create a join token. With `host`, only the host of that name can use it. `taints` is an encoded list."""
         request = wire.CreateTokenRequest(
-            role=role, lifetime_s=lifetime_s, uses=uses, host=host or "", labels=labels, taints=taints or b""
+            role=role, lifetime_s=lifetime_s, uses=uses, host=host or "", labels=labels, taints=taints or b"", pool=pool
         )
         return await self._call(self._stub.CreateToken, request)
 

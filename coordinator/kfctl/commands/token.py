@@ -44,6 +44,7 @@ def command() -> None:
     metavar="NAME",
     help="Admit only the host with this name, even if a host or a Kubernetes Node already has the name.",
 )
+@click.option("--pool", metavar="NAME", help="Node pool that the workers join. If it has files, this needs an admin.")
 @click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Label for the nodes. Can be repeated.")
 @click.option(
     "--taint", "taints", multiple=True, metavar="KEY=VALUE:EFFECT", help="Taint for the nodes. Can be repeated."
@@ -82,6 +83,7 @@ def create(
     ttl: float,
     uses: int,
     host: str,
+    pool: str | None,
     labels: tuple[str, ...],
     taints: tuple[str, ...],
     packages: Path | None,
@@ -107,12 +109,14 @@ def create(
       kfctl token create
       # Create a token for two control-plane hosts
       kfctl token create --role control-plane --uses 2 --ttl 2h
+      # Create a token for ten workers in the pool gpu
+      kfctl token create --pool gpu --uses 10
       # Print user data for 20 workers
       kfctl token create -o cloud-init --uses 20 --packages dist --package-url https://files.example.com/kubefort
     """
     from kfctl.actions.setup import tokens
 
-    token = tokens.TokenOptions(role, ttl, uses, host, labels, taints)
+    token = tokens.TokenOptions(role, ttl, uses, host, labels, taints, pool)
     data = tokens.UserDataOptions(packages, package_url, preinstalled, hostname_prefix, ignored)
     run(tokens.create(config, token, data, output, dry_run=dry_run))
 
@@ -141,6 +145,7 @@ def list_tokens(config: Path, output: Output) -> None:
                     "id": token.id,
                     "role": token.role,
                     "host": token.host,
+                    "pool": token.pool,
                     "usesLeft": token.uses_left,
                     "expires": token.expires,
                 }
@@ -149,9 +154,10 @@ def list_tokens(config: Path, output: Output) -> None:
         )
     else:
         rows = [
-            (token.id, token.role, token.host or "-", str(token.uses_left), clock(token.expires)) for token in tokens
+            (token.id, token.role, token.host or "-", token.pool or "-", str(token.uses_left), clock(token.expires))
+            for token in tokens
         ]
-        click.echo(columns([("TOKEN", "ROLE", "HOST", "USES LEFT", "EXPIRES"), *rows]))
+        click.echo(columns([("TOKEN", "ROLE", "HOST", "POOL", "USES LEFT", "EXPIRES"), *rows]))
 
 
 @command.command()

@@ -31,6 +31,7 @@ def host(overview: HostOverview) -> Data:
         "name": overview.name,
         "state": overview.state,
         "role": overview.role,
+        "pool": overview.pool,
         "address": overview.address,
         "kubernetes": overview.kubernetes_version,
         "upgradingTo": overview.upgrading_to,

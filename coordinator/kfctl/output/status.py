@@ -130,6 +130,9 @@ def coverage(health: ClusterHealth) -> str:
 def hosts(overview: Overview, *, boots: bool = False) -> str:
     """Return the table of hosts. With `boots`, add the kernel, the uptime and whether a reboot is required."""
     heading = ["HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD"]
+    has_pools = any(host.pool for host in overview.hosts)
+    if has_pools:
+        heading.append("POOL")
     if boots:
         heading += ["KERNEL", "UPTIME", "REBOOT"]
     rows = [heading]
@@ -137,6 +140,8 @@ def hosts(overview: Overview, *, boots: bool = False) -> str:
         last_seen = f"{duration(overview.time - host.last_seen)} ago" if host.last_seen else "never"
         agent_version = host.status.version if host.status else ""
         row = [host.name, host.role, host.address, host.stage, host.state, last_seen, agent_version, _containerd(host)]
+        if has_pools:
+            row.append(host.pool or "-")
         if boots:
             row += _boot_cells(host)
         rows.append(row)

@@ -229,13 +229,15 @@ def _cause_path(check: BenchmarkCheck, flag: str, cluster: Cluster) -> str:
 
 
 def _host_cause_paths(check: BenchmarkCheck, cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[str]:
-    """Yield the cluster.yaml path of each host's own kubelet setting that breaks the check."""
-    for index, host in enumerate(hosts):
-        for flag in _failing_flags(check, kubelet.for_host(cluster, host.own_kubelet)):
-            if flag in host.kubelet_extra_args:
-                yield f"hosts[{index}].kubeletExtraArgs.{flag}"
+    """Yield the cluster.yaml path of each kubelet setting of a pool or a host that breaks the check."""
+    kubelets = {f"nodePools[{index}]": pool.own_kubelet for index, pool in enumerate(cluster.node_pools)}
+    kubelets |= {f"hosts[{index}]": host.own_kubelet for index, host in enumerate(hosts)}
+    for path, own_kubelet in kubelets.items():
+        for flag in _failing_flags(check, kubelet.for_host(cluster, own_kubelet)):
+            if flag in own_kubelet.flags:
+                yield f"{path}.kubeletExtraArgs.{flag}"
             else:
-                yield f"hosts[{index}].kubelet.{check.field}"
+                yield f"{path}.kubelet.{check.field}"
 
 
 def _failing_flags(check: BenchmarkCheck, cluster: Cluster) -> list[str]:

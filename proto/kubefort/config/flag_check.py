@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -22,7 +22,7 @@ from kubefort.kubeadm.addresses import parse_address
 from kubefort.kubeadm.flags import LOOPBACKS, items, on_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, FlagValue, arguments, flag_values
-from kubefort.model.settings.removed_flags import REMOVED_FLAGS, REMOVED_VALUES, is_removed
+from kubefort.model.settings.removed_flags import REMOVED_FLAGS, REMOVED_VALUES, is_removed, kubelet_only
 from kubefort.model.versions import OLDEST, parse
 from kubefort.system.process import CommandFailed, Output, run
 
@@ -107,6 +107,20 @@ def value_problems(cluster: Cluster) -> Iterator[ConfigProblem]:
                 continue
             if expected := _violated_format(flag, entry.type, value):
                 yield ConfigProblem(flag_path(component, flag), f'"{value}" is not {expected}')
+    for index, settings_of_pool in enumerate(pool_settings(cluster)):
+        yield from _in_pool(index, value_problems(settings_of_pool))
+
+
+def pool_settings(cluster: Cluster) -> list[Cluster]:
+    """Return for each node pool, in order, a cluster that has only the pool's kubelet settings."""
+    return [kubelet_only(pool.own_kubelet, cluster.kubernetes_version) for pool in cluster.node_pools]
+
+
+def _in_pool(index: int, problems: Iterable[ConfigProblem]) -> Iterator[ConfigProblem]:
+    """Yield the problems of one of `pool_settings` with the cluster.yaml paths of that pool."""
+    for problem in problems:
+        path = problem.path.replace("components.kubelet.extraArgs", f"nodePools[{index}].kubeletExtraArgs")
+        yield replace(problem, path=path)
 
 
 def _violated_format(flag: str, value_type: str, value: str) -> str | None:
@@ -223,6 +237,8 @@ async def name_problems(cluster: Cluster, binary: Callable[[str], Path | None], 
         elif not is_accepted:
             message = f"rejected by the bundle's {name.component}: {name.problem.message}"
             problems.append(ConfigProblem(name.problem.path, message))
+    for index, settings_of_pool in enumerate(pool_settings(cluster)):
+        problems += _in_pool(index, await name_problems(settings_of_pool, binary, strict=strict))
     return problems
 
 

@@ -83,7 +83,8 @@ def _every_probe(
     if cluster.kube_proxy and proxy.proxy_mode(cluster) != "none":
         yield FlagProbe(PROXY, binary=PROXY, config=json.dumps(proxy.proxy_configuration(cluster, kubeconfig="")))
 
-    for host_kubelet in kubelets:
+    pool_kubelets = [pool.own_kubelet for pool in cluster.node_pools]
+    for host_kubelet in (*pool_kubelets, *kubelets):
         gates = (
             *_gates_in_document(cluster.kubelet),
             *_gates_in_document(host_kubelet.fields),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
@@ -69,14 +69,11 @@ _DOCKER_HUB_WEBSITES = ("docker.io", "hub.docker.com")
 
 def errors(cluster: Cluster) -> Iterator[ConfigProblem]:
     """Yield the errors of `files`, `registries` and `proxy`. No message quotes a URL, which may hold a password."""
-    if len(cluster.files) > MAX_FILES:
-        yield ConfigProblem("files", f"found {len(cluster.files)} files, expected at most {MAX_FILES}")
-    path_counts = Counter(file.path for file in cluster.files)
-    managed_patterns = _managed_patterns(cluster)
-    for index, file in enumerate(cluster.files):
-        if message := _file_path_error(file.path, path_counts, managed_patterns):
-            yield ConfigProblem(f"files[{index}].path", message)
-        yield from _file_errors(f"files[{index}]", file)
+    yield from _file_list_errors("files", cluster.files, cluster, (*CONTROL_PLANE_COMPONENTS, "kubelet"))
+    for index, pool in enumerate(cluster.node_pools):
+        path = f"nodePools[{index}].files"
+        yield from _file_list_errors(path, pool.files, cluster, ("kubelet",))
+        yield from _nested_file_errors(path, pool.files, cluster.files)
 
     for name, registry in cluster.registries.items():
         yield from _registry_errors(name, registry)
@@ -86,6 +83,31 @@ def errors(cluster: Cluster) -> Iterator[ConfigProblem]:
         message = "snapshot uploads cannot use a SOCKS proxy; use an HTTP proxy, or add the store to noProxy"
         yield ConfigProblem("proxy", message)
     yield from _docker_hub_alias_errors(cluster)
+
+
+def _file_list_errors(
+    path: str, files: Sequence[HostFile], cluster: Cluster, valid_components: Sequence[str]
+) -> Iterator[ConfigProblem]:
+    """Check the files of the cluster or of a pool, which are at the cluster.yaml path `path`."""
+    if len(files) > MAX_FILES:
+        yield ConfigProblem(path, f"found {len(files)} files, expected at most {MAX_FILES}")
+    path_counts = Counter(file.path for file in files)
+    managed_patterns = _managed_patterns(cluster)
+    for index, file in enumerate(files):
+        if message := _file_path_error(file.path, path_counts, managed_patterns):
+            yield ConfigProblem(f"{path}[{index}].path", message)
+        yield from _file_errors(f"{path}[{index}]", file, valid_components)
+
+
+def _nested_file_errors(
+    path: str, pool_files: Sequence[HostFile], cluster_files: Sequence[HostFile]
+) -> Iterator[ConfigProblem]:
+    """Yield each file of a pool whose path is inside that of a file of the cluster, or contains it."""
+    for index, file in enumerate(pool_files):
+        for other in cluster_files:
+            if file.path.startswith(f"{other.path}/") or other.path.startswith(f"{file.path}/"):
+                message = f"{file.path} and {other.path} in `files` cannot both be files"
+                yield ConfigProblem(f"{path}[{index}].path", message)
 
 
 def _uploads_through_socks(cluster: Cluster) -> bool:
@@ -111,10 +133,9 @@ def _docker_hub_alias_errors(cluster: Cluster) -> Iterator[ConfigProblem]:
 
 def warnings(cluster: Cluster) -> Iterator[ConfigProblem]:
     """Yield a warning for each setting of `files`, `registries` and `proxy` that does less than it seems to."""
-    for index, file in enumerate(cluster.files):
-        if any(PurePosixPath(file.path).match(pattern) for pattern in _READ_AT_BOOT):
-            message = "Kubefort does not load this file; it takes effect when a host reboots"
-            yield ConfigProblem(f"files[{index}].path", message, "warning")
+    yield from _read_at_boot_warnings("files", cluster.files)
+    for index, pool in enumerate(cluster.node_pools):
+        yield from _read_at_boot_warnings(f"nodePools[{index}].files", pool.files)
 
     api_server = cluster.component("kube-apiserver")
     has_proxy_variable = any(variable.upper() == "HTTPS_PROXY" for variable in api_server.extra_envs)
@@ -131,6 +152,13 @@ def warnings(cluster: Cluster) -> Iterator[ConfigProblem]:
             problem = f"containerd also uses these credentials if {mirror} asks for a token, as Harbor does"
             message = f"{problem}, and then skips that mirror; remove them in that case"
             yield ConfigProblem(f"registries.{name}.username", message, "warning")
+
+
+def _read_at_boot_warnings(path: str, files: Sequence[HostFile]) -> Iterator[ConfigProblem]:
+    for index, file in enumerate(files):
+        if any(PurePosixPath(file.path).match(pattern) for pattern in _READ_AT_BOOT):
+            message = "Kubefort does not load this file; it takes effect when a host reboots"
+            yield ConfigProblem(f"{path}[{index}].path", message, "warning")
 
 
 def _mirror_with_different_login(cluster: Cluster, name: str) -> str | None:
@@ -186,7 +214,7 @@ def _file_path_error(text: str, path_counts: Counter[str], managed_patterns: lis
     return None
 
 
-def _file_errors(path: str, file: HostFile) -> Iterator[ConfigProblem]:
+def _file_errors(path: str, file: HostFile, valid_components: Sequence[str]) -> Iterator[ConfigProblem]:
     """Check the fields of the entry of `files` at the cluster.yaml path `path`, other than the file's own path."""
     has_source = bool(file.source)
     has_content = file.content is not None
@@ -197,7 +225,6 @@ def _file_errors(path: str, file: HostFile) -> Iterator[ConfigProblem]:
     if not re.fullmatch(r"0?[4-7][0-7]{2}", file.mode):
         message = f'expected octal permissions that let the owner read, such as "0644", found {file.mode!r}'
         yield ConfigProblem(f"{path}.mode", message)
-    valid_components = (*CONTROL_PLANE_COMPONENTS, "kubelet")
     for component in file.components:
         if component not in valid_components:
             message = f"expected any of {', '.join(valid_components)}, found {component!r}"

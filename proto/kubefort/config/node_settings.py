@@ -17,8 +17,18 @@ from kubefort.kubeadm.addresses import MAX_PORT, parse_address, pod_addresses
 from kubefort.kubeadm.documents import merged, seconds
 from kubefort.kubeadm.flags import items
 from kubefort.kubeadm.names import PORTS, PROXY
+from kubefort.kubeadm.node_pools import with_pool
 from kubefort.kubeadm.proxy import MODES, proxy_mode, proxy_ports
-from kubefort.model.settings.cluster import WORKER, Cluster, FlagValue, HostEntry, HostKubelet, arguments, flag_values
+from kubefort.model.settings.cluster import (
+    WORKER,
+    Cluster,
+    FlagValue,
+    HostEntry,
+    HostKubelet,
+    NodePool,
+    arguments,
+    flag_values,
+)
 from kubefort.model.settings.removed_flags import REMOVED_VALUES, in_version, is_removed
 from kubefort.model.text import is_number
 from kubefort.model.versions import parse
@@ -137,13 +147,34 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
     if cluster.component("coredns").extra_args:
         yield ConfigProblem("components.coredns.extraArgs", "has no effect on CoreDNS", "warning")
 
+    inherited_problems = list(common_problems)
+    for index, pool in enumerate(cluster.node_pools):
+        pool_problems = _kubelet_problems(with_pool(cluster, pool), on_worker=True)
+        own_problems = [problem for problem in pool_problems if problem not in common_problems]
+        yield from below(f"nodePools[{index}].kubelet", own_problems)
+        yield from below(f"nodePools[{index}]", _pool_flag_problems(cluster, pool))
+        inherited_problems += own_problems
+
     for index, host in enumerate(hosts):
-        yield from below(f"hosts[{index}]", _host_problems(cluster, host, common_problems))
+        host_problems = _host_problems(
+            with_pool(cluster, cluster.node_pool(host.pool)), host, inherited_problems if host.pool else common_problems
+        )
+        yield from below(f"hosts[{index}]", host_problems)
 
     yield from below("kubeProxy", _proxy_problems(cluster))
     if proxy_mode(cluster) == "ipvs" and "docker" in proxy_run_modes:
         message = "kube-proxy in ipvs mode cannot set kernel parameters from Docker; use systemd or static-pod"
         yield ConfigProblem(f"components.{PROXY}.runMode", message)
+
+
+def _pool_flag_problems(cluster: Cluster, pool: NodePool) -> Iterator[ConfigProblem]:
+    """Yield the kubelet flags that a pool cannot have."""
+    yield from below("kubeletExtraArgs", _fixed_path_problems(pool.kubelet_extra_args))
+    if flag_values(pool.kubelet_extra_args.get("hostname-override")):
+        yield ConfigProblem("kubeletExtraArgs.hostname-override", _NODE_NAME_MESSAGE)
+    if pool.taints and "register-with-taints" in with_pool(cluster, pool).component("kubelet").extra_args:
+        message = "the kubelet's flag register-with-taints would let nodes register without these; remove the flag"
+        yield ConfigProblem("taints", message)
 
 
 def _host_problems(

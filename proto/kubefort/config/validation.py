@@ -20,6 +20,7 @@ from kubefort.config.problem import ConfigProblem, Severity, has_errors
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import MAX_PORT, ip_version, parse_address
 from kubefort.kubeadm.names import BALANCERS, PORTS, PROXY, components_of
+from kubefort.kubeadm.node_pools import POOL_LABEL
 from kubefort.kubeadm.ports import RESERVED_PORTS
 from kubefort.kubeadm.proxy import needs_strict_arp
 from kubefort.kubeadm.upgrades import max_unavailable_count, require_workload_patterns, untested_version_warning
@@ -51,6 +52,7 @@ from kubefort.model.versions import minor_only, parse
 from kubefort.system import signatures
 
 MAX_TRUSTED_KEYS = 16
+MAX_NODE_POOLS = 64
 NODE_PREFIX = {4: 24, 6: 64}
 NODE_PREFIX_LIMITS = {4: (16, 28), 6: (48, 124)}
 _NO_RUN_MODE = {
@@ -153,6 +155,8 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     else:
         problems += component_problems(cluster, hosts, RESERVED_PORTS)
     problems += _host_problems(hosts)
+    problems += _node_pool_problems(cluster)
+    problems += _pool_membership_problems(cluster, hosts)
 
     # The defaults of the kubelet and kube-proxy follow from the version and the subnets.
     if not _has_error_in(problems, "kubernetesVersion", *_SUBNET_SETTINGS):
@@ -742,9 +746,7 @@ def _host_problems(hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
         if host.address and (address is None or not _is_usable_unicast(address)):
             yield ConfigProblem(f"{path}.address", f'"{host.address}" is not an address that other hosts can reach')
         yield from check_labels_and_taints(path, host.labels, host.taints)
-        for flag in host.kubelet_extra_args:
-            if not re.fullmatch(r"[a-z0-9][A-Za-z0-9-]*", flag):
-                yield ConfigProblem(f"{path}.kubeletExtraArgs", f'"{flag}" must be a flag without leading dashes')
+        yield from _kubelet_flag_name_problems(path, host.kubelet_extra_args)
         for component in host.run_modes:
             if component not in components_of(host.role):
                 message = f"not configurable on a {host.role} host (expected {', '.join(components_of(host.role))})"
@@ -755,11 +757,57 @@ def _host_problems(hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
     yield from _control_plane_count_problems(hosts)
 
 
+def _kubelet_flag_name_problems(path: str, flags: Iterable[str]) -> Iterator[ConfigProblem]:
+    for flag in flags:
+        if not re.fullmatch(r"[a-z0-9][A-Za-z0-9-]*", flag):
+            yield ConfigProblem(f"{path}.kubeletExtraArgs", f'"{flag}" must be a flag without leading dashes')
+
+
+def _node_pool_problems(cluster: Cluster) -> Iterator[ConfigProblem]:
+    """Check the names, labels and taints of the pools. Other modules check their kubelet settings and files."""
+    if len(cluster.node_pools) > MAX_NODE_POOLS:
+        yield ConfigProblem("nodePools", f"found {len(cluster.node_pools)} pools, expected at most {MAX_NODE_POOLS}")
+    peers = cluster.bgp.peers if cluster.bgp else ()
+    selected_keys = {key for peer in peers for key in peer.host_selector}
+    # A BGP peer can have a password, and a pool's labels confer no trust.
+    only_own_labels = "a BGP peer's hostSelector matches only a host's own labels"
+    if POOL_LABEL in selected_keys:
+        yield ConfigProblem("bgp.peers", f"cannot select {POOL_LABEL}: {only_own_labels}")
+
+    names: set[str] = set()
+    for index, pool in enumerate(cluster.node_pools):
+        path = f"nodePools[{index}]"
+        if not _LABEL.fullmatch(pool.name):
+            expected = 'at most 63 lower-case letters, digits and "-"'
+            yield ConfigProblem(f"{path}.name", f'"{pool.name}" is not a valid pool name (expected {expected})')
+        elif pool.name in names:
+            yield ConfigProblem(f"{path}.name", f"duplicate name {pool.name}")
+        names.add(pool.name)
+        yield from check_labels_and_taints(path, pool.labels, pool.taints)
+        yield from _kubelet_flag_name_problems(path, pool.kubelet_extra_args)
+        for key in sorted(selected_keys.intersection(pool.labels)):
+            yield ConfigProblem(f"{path}.labels", f"set {key} on the hosts or their token instead: {only_own_labels}")
+
+
+def _pool_membership_problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigProblem]:
+    for index, host in enumerate(hosts):
+        if not host.pool:
+            continue
+        path = f"hosts[{index}].pool"
+        if host.role == CONTROL_PLANE:
+            yield ConfigProblem(path, "only workers can be in a pool")
+        elif cluster.node_pool(host.pool) is None:
+            names = ", ".join(pool.name for pool in cluster.node_pools) or "none"
+            yield ConfigProblem(path, f'unknown pool "{host.pool}" (nodePools has {names})')
+
+
 def check_labels_and_taints(path: str, labels: Mapping[str, str], taints: Sequence[Taint]) -> Iterator[ConfigProblem]:
     """Yield a problem for each invalid label or taint."""
     for key, value in labels.items():
         if not _is_label(key, value):
             yield ConfigProblem(f"{path}.labels", f'"{key}={value}" is not a valid label')
+        elif key == POOL_LABEL:
+            yield ConfigProblem(f"{path}.labels", f"the label {POOL_LABEL} is derived from the host's pool")
     for index, taint in enumerate(taints):
         if not _is_label(taint.key, taint.value):
             yield ConfigProblem(f"{path}.taints[{index}]", f'"{taint.key}={taint.value}" is not a valid taint')

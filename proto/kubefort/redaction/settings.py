@@ -33,6 +33,15 @@ def is_secret(keys: tuple[str, ...], value: str) -> bool:
     return any(patterns.spans(f"{keys[-1]}={value}"))
 
 
+def has_secret(data: object, keys: tuple[str, ...] = ()) -> bool:
+    """Return whether `is_secret` holds for any string in a map of settings. `keys` lead to `data`."""
+    if isinstance(data, dict):
+        return any(has_secret(value, (*keys, key)) for key, value in data.items())
+    if isinstance(data, (list, tuple)):
+        return any(has_secret(item, keys) for item in data)
+    return isinstance(data, str) and is_secret(keys, data)
+
+
 def public_settings(cluster: Cluster) -> Cluster:
     """Return the cluster settings without any that can hold a credential."""
     public = {name: getattr(cluster, name) for name, setting in SETTINGS.items() if setting.public}
@@ -86,6 +95,7 @@ def outline(cluster: Cluster) -> dict[str, object]:
     hidden = {
         "components": components,
         "files": [file.path for file in cluster.files],
+        "nodePools": [pool.name for pool in cluster.node_pools],
         "registries": list(cluster.registries),
         "proxy": cluster.proxy is not None,
         "kubelet": list(cluster.kubelet),

@@ -625,6 +625,7 @@ class CreateTokenRequest(_message.Message):
     HOST_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
     TAINTS_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     role: _builtins.str
     lifetime_s: _builtins.float
     uses: _builtins.int
@@ -632,6 +633,8 @@ class CreateTokenRequest(_message.Message):
     """Bind the token to this host name. Only such a token admits a name that a host or a Node already has."""
     taints: _builtins.bytes
     """Their taints: a list of Taint, JSON. Empty for none."""
+    pool: _builtins.str
+    """The node pool that the workers join, or "" for none."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels of the nodes that join with the token."""
@@ -645,10 +648,11 @@ class CreateTokenRequest(_message.Message):
         host: _builtins.str = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         taints: _builtins.bytes = ...,
+        pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "labels", b"labels", "lifetime_s", b"lifetime_s", "role", b"role", "taints", b"taints", "uses", b"uses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "labels", b"labels", "lifetime_s", b"lifetime_s", "pool", b"pool", "role", b"role", "taints", b"taints", "uses", b"uses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -732,6 +736,7 @@ class Token(_message.Message):
     USES_LEFT_FIELD_NUMBER: _builtins.int
     EXPIRES_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
+    POOL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The six-character public part of the token."""
     role: _builtins.str
@@ -739,6 +744,8 @@ class Token(_message.Message):
     expires: _builtins.float
     host: _builtins.str
     """The host name that the token is bound to, or ""."""
+    pool: _builtins.str
+    """The node pool that the token is for, or ""."""
     def __init__(
         self,
         *,
@@ -747,10 +754,11 @@ class Token(_message.Message):
         uses_left: _builtins.int = ...,
         expires: _builtins.float = ...,
         host: _builtins.str = ...,
+        pool: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires", b"expires", "host", b"host", "id", b"id", "role", b"role", "uses_left", b"uses_left"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires", b"expires", "host", b"host", "id", b"id", "pool", b"pool", "role", b"role", "uses_left", b"uses_left"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,7 +19,7 @@ from kubefort.kubeadm import kubelet as settings
 from kubefort.kubeadm.addresses import endpoint, local_api, node_api
 from kubefort.kubeadm.certificates import KUBELET_SERVING, KUBELET_SERVING_CRT, certificate
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.settings.cluster import FlagValue, Taint, arguments
+from kubefort.model.settings.cluster import FlagValue, Taint, arguments, flag_values
 from kubefort.model.versions import ROLE_KEY
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 
@@ -109,7 +109,12 @@ def flags(context: Context) -> dict[str, FlagValue]:
     taints = _taints(context)
     if taints:
         defaults["register-with-taints"] = ",".join(f"{taint.key}={taint.value}:{taint.effect}" for taint in taints)
-    return {**defaults, **context.spec.cluster.component("kubelet").extra_args}
+    combined = {**defaults, **context.spec.cluster.component("kubelet").extra_args}
+    if node.registration_labels:
+        labels = [f"{key}={value}" for key, value in sorted(node.registration_labels.items())]
+        operators_labels = filter(None, flag_values(combined.get("node-labels")))
+        combined["node-labels"] = ",".join((*operators_labels, *labels))
+    return combined
 
 
 def _taints(context: Context) -> tuple[Taint, ...]:

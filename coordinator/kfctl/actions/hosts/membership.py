@@ -8,6 +8,7 @@ import click
 from kubefort.errors import Refused
 from kubefort.model.operations.operation import NodeArguments, Plan, ResetArguments
 from kubefort.model.reports.fleet import HostQuery
+from kubefort.model.reports.overview import HostOverview
 
 from kfctl.actions.operation import ask_once, assume_yes, perform, preview
 from kfctl.actions.setup.init import join_command
@@ -64,16 +65,16 @@ async def remove(config: Path, arguments: ResetArguments, timeout: float, output
 
 
 async def _replace(config: Path, arguments: ResetArguments, timeout: float, output: Output) -> None:
-    """Remove the failed host, then print the join command for its replacement, with a token for the same role."""
+    """Remove the failed host, then print the join command for its replacement, with a token for its role and pool."""
     failed_host = arguments.host
     successor = arguments.successor
     async with connect(config) as client:
-        role = await _role_of(client, failed_host)
+        failed = await _overview_of(client, failed_host)
         operation = await client.start("reset", arguments)
         report = reporter(output)
         try:
             raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
-            command = await join_command(client, role, host=successor)
+            command = await join_command(client, failed.role, host=successor, pool=failed.pool)
             text = f"{failed_host} was removed. To replace it, run on {successor}:\n\n    {command}"
             report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
         finally:
@@ -83,7 +84,7 @@ async def _replace(config: Path, arguments: ResetArguments, timeout: float, outp
 async def readmit(config: Path, host: str, output: Output, *, dry_run: bool) -> None:
     """Print the join command that gives a member a new client certificate, with a token bound to its name."""
     async with connect(config) as client:
-        role = await _role_of(client, host)
+        role = (await _overview_of(client, host)).role
         if dry_run:
             print_result(output, f"would create a {role} token to readmit {host}", "dry-run", host=host)
             return
@@ -91,8 +92,8 @@ async def readmit(config: Path, host: str, output: Output, *, dry_run: bool) -> 
     print_result(output, f"Run on {host}, as root:\n\n    {command}", "succeeded", host=host, joinCommand=command)
 
 
-async def _role_of(client: Client, name: str) -> str:
+async def _overview_of(client: Client, name: str) -> HostOverview:
     overview = await client.overview(HostQuery(names=(name,)))
     if not overview.hosts:
         raise Refused(f"host {name} not found", "run `kfctl nodes` to list the hosts")
-    return overview.hosts[0].role
+    return overview.hosts[0]

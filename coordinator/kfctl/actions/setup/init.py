@@ -203,10 +203,12 @@ class _InitRun:
             return
         await coordinator_setup.open_ports(self.address)
         names = ", ".join(entry.name for entry in other_hosts)
-        self.report.note(f"the bootstrap also needs {names}; on each host, run the command for its role:")
-        for role, count in Counter(entry.role for entry in other_hosts).items():
-            command = await join_command(self.client, role, uses=count)
-            self.report.note(f"{role}: {command}")
+        self.report.note(f"the bootstrap also needs {names}; on each host, run the command for its role and pool:")
+        # A host cannot enter a pool by its name, so each pool has its own token.
+        for (role, pool), count in Counter((entry.role, entry.pool) for entry in other_hosts).items():
+            command = await join_command(self.client, role, uses=count, pool=pool)
+            whom = f"{role} in the pool {pool}" if pool else role
+            self.report.note(f"{whom}: {command}")
 
     async def _follow(self, operation: OperationState) -> OperationState:
         """Follow an operation, and return its last state. Raises KubefortError unless it succeeds."""
@@ -363,9 +365,11 @@ async def _enrol_this_host(
     return await enrol(JoinTarget(address, paths.ENROLMENT_PORT, created.token, ca_cert_hash), address, ignored)
 
 
-async def join_command(client: Client, role: str, uses: int = 1, host: str | None = None) -> str:
+async def join_command(
+    client: Client, role: str, uses: int = 1, host: str | None = None, *, pool: str | None = None
+) -> str:
     """Create a token and return the join command for a new host of `role`, or only for the one named `host`."""
-    return (await client.create_token(role, TOKEN_LIFETIME_S, uses, host)).join_command
+    return (await client.create_token(role, TOKEN_LIFETIME_S, uses, host, pool=pool)).join_command
 
 
 def _success_message(bootstrap: OperationState, commands: dict[Role, str]) -> str:

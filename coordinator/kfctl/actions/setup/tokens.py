@@ -11,7 +11,7 @@ from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.reports.fleet import NO_HOSTS
-from kubefort.model.settings.cluster import Taint
+from kubefort.model.settings.cluster import WORKER, Taint
 from kubefort.v1.control_pb2 import CreateTokenResponse
 
 from kfctl.actions.setup import cloud_init
@@ -30,6 +30,7 @@ class TokenOptions:
     host: str
     labels: tuple[str, ...]
     taints: tuple[str, ...]
+    pool: str | None = None
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,8 @@ class UserDataOptions:
 async def create(config: Path, token: TokenOptions, data: UserDataOptions, output: str, *, dry_run: bool) -> None:
     """Create a token and print it in the format `output`. Invalid options are refused before the token exists."""
     labels, taints = _parse_labels_and_taints(token)
+    if token.pool and token.role != WORKER:
+        raise click.UsageError("--pool cannot be used with --role control-plane: only workers can be in a pool")
     if output == "cloud-init":
         _require_valid_user_data(token, data)
     elif data != UserDataOptions():
@@ -60,7 +63,7 @@ async def create(config: Path, token: TokenOptions, data: UserDataOptions, outpu
             return
         encoded_taints = document.encode(taints) if taints else None
         created = await client.create_token(
-            token.role, token.lifetime_s, token.uses, token.host, labels=labels, taints=encoded_taints
+            token.role, token.lifetime_s, token.uses, token.host, labels=labels, taints=encoded_taints, pool=token.pool
         )
     if output == "cloud-init":
         _print_user_data(created, token, data, source)
@@ -91,6 +94,8 @@ def _print_user_data(
 
 def _print_dry_run(token: TokenOptions, output: str) -> None:
     whom = f" for {token.host}" if token.host else ""
+    if token.pool:
+        whom += f" in the pool {token.pool}"
     text = f"would create a {token.role} token{whom}, valid for {duration(token.lifetime_s)} and {token.uses} use(s)"
     print_result("json" if output == "json" else "text", text, "dry-run", role=token.role, uses=token.uses)
 

@@ -36,8 +36,9 @@ export function HostTable({ hosts, brief, empty }) {
     ["containerd", (host) => host.containerd || "–", "optional"],
     ["Last seen", (host) => html`<${Ago} time=${host.lastSeen} />`, "tight optional"],
     ["Notes", (host) => host.notes.join("; "), "muted optional"],
-  ];
-  return html`<${Table} columns=${columns.slice(0, brief ? 5 : undefined)} rows=${hosts} rowKey=${(host) => host.name} empty=${empty} />`;
+  ].slice(0, brief ? 5 : undefined);
+  if (hosts.some((host) => host.pool)) columns.splice(3, 0, ["Pool", (host) => host.pool || "–", "tight"]);
+  return html`<${Table} columns=${columns} rows=${hosts} rowKey=${(host) => host.name} empty=${empty} />`;
 }
 
 function Holder({ address: { holders, uncertain, bgp } }) {

@@ -79,7 +79,8 @@ function Host({ host, loading, error, ...view }) {
     <div class="columns">
       <${Panel} title=${host.name} aside=${html`<${Status} word=${host.state} />`}>
         <${Facts} rows=${[
-          ["Role", host.role], ["Address", host.address], ["Last seen", html`<${Ago} time=${host.lastSeen} />`],
+          ["Role", host.role], ["Pool", host.pool], ["Address", host.address],
+          ["Last seen", html`<${Ago} time=${host.lastSeen} />`],
           ["Kubernetes", `${host.kubernetes}${host.upgradingTo && ` → ${host.upgradingTo}`}`],
           ["Agent", host.agent], ["containerd", host.containerd],
           ["System", facts && [facts.os, facts.kernel, facts.architecture].filter(Boolean).join(", ")],

@@ -23,7 +23,19 @@ from kubefort_coordinator.core.api.permissions import role_for_request
 from kubefort_coordinator.core.api.redaction import Redactor, has_messages, without_quotations
 from kubefort_coordinator.core.context import Coordinator
 
-_PUBLIC_FIELDS = ("kind", "name", "host", "role", "uses", "lifetime_s", "seconds", "pause", "force", "directory")
+_PUBLIC_FIELDS = (
+    "kind",
+    "name",
+    "host",
+    "role",
+    "pool",
+    "uses",
+    "lifetime_s",
+    "seconds",
+    "pause",
+    "force",
+    "directory",
+)
 """The fields of requests that an entry may quote. Any other field could hold a secret."""
 _MAX_DETAIL_LENGTH = 200
 _MAX_NAME_LENGTH = 253

@@ -1,4 +1,4 @@
-"""Decide whether an enrolling host may have the name and addresses that it claims."""
+"""Decide whether an enrolling host may have the name, the pool and the addresses that it claims."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kubefort.model.network.service_addresses import in_pool
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, HostEntry
 from kubefort.system.retry import within
 
-from kubefort_coordinator.core.api.permissions import is_privileged_label
+from kubefort_coordinator.core.api.permissions import is_privileged_label, pool_needs_admin
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import second_address
 from kubefort_coordinator.core.state.records.access import Records
@@ -67,6 +67,52 @@ def check_passwords(record: ClusterRecord, token: TokenRecord, name: str, record
             f"{name} would receive the password of a BGP peer, and this token was not created by an admin",
             "ask an admin to run `kfctl token create`, then run the command that it prints",
         )
+
+
+def check_pool(record: ClusterRecord, token: TokenRecord, name: str, records: Records) -> None:
+    """Raise Refused unless a new host may join the pool of its token, or no pool if the token has none.
+
+    A host picks its own name, so the name never selects a pool. The entry that the bootstrap has for the name can only
+    refuse a token for another pool.
+    """
+    entry = record.entry(name)
+    if entry is not None and not record.bootstrapped and entry.pool != token.pool:
+        flag = f" --pool {entry.pool}" if entry.pool else ""
+        raise Refused(
+            f"{name} is in {_describe_pool(entry.pool)} in cluster.yaml, "
+            f"but this token is for {_describe_pool(token.pool)}",
+            f"run `kfctl token create --role {entry.role}{flag}`, then run the command that it prints",
+        )
+    if not token.pool:
+        return
+    if record.cluster.node_pool(token.pool) is None:
+        raise Refused(
+            f"this token is for the pool {token.pool}, which no longer exists",
+            "run `kfctl token create`, then run the command that it prints",
+        )
+    # The pool may have got its files since the token was created.
+    creator = records.operator(token.created_by)
+    is_from_admin = creator is not None and creator.role == "admin"
+    if not is_from_admin and pool_needs_admin(token.pool, records):
+        raise Refused(
+            f"the pool {token.pool} has files, credentials or a label for trusted nodes, "
+            "and this token was not created by an admin",
+            f"ask an admin to run `kfctl token create --pool {token.pool}`, then run the command that it prints",
+        )
+
+
+def check_same_pool(token: TokenRecord, host: HostRecord) -> None:
+    """Raise Refused if the token that readmits a host is for another pool. With a token for none, it keeps its pool."""
+    if token.pool and token.pool != host.pool_name:
+        raise Refused(
+            f"{host.name} is already enrolled in {_describe_pool(host.pool_name)}, "
+            f"but this token is for the pool {token.pool}",
+            f"run `kfctl node readmit {host.name}`; to move the host, set its `pool` in cluster.yaml",
+        )
+
+
+def _describe_pool(name: str) -> str:
+    return f"the pool {name}" if name else "no pool"
 
 
 async def check_no_node(coordinator: Coordinator, token: TokenRecord, name: str) -> None:

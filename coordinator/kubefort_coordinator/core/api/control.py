@@ -173,6 +173,7 @@ class Control(ControlServiceServicer):
             created_by=CALLER.get().name,
             labels=labels,
             taints=taints,
+            pool=request.pool,
         )
         address = ",".join(replication.join_addresses(self._coordinator))
         ca_cert_hash = self._coordinator.pki.ca_cert_hash
@@ -186,14 +187,17 @@ class Control(ControlServiceServicer):
         )
 
     async def ListTokens(self, request: wire.ListTokensRequest, context: Any) -> wire.ListTokensResponse:
-        now = self._coordinator.clock()
         return wire.ListTokensResponse(
             tokens=[
                 wire.Token(
-                    id=token.id, role=token.role, uses_left=token.uses_left, expires=token.expires, host=token.host
+                    id=token.id,
+                    role=token.role,
+                    uses_left=token.uses_left,
+                    expires=token.expires,
+                    host=token.host,
+                    pool=token.pool,
                 )
-                for token in self._coordinator.records.tokens()
-                if token.uses_left > 0 and token.expires > now
+                for token in self._coordinator.tokens.valid()
             ]
         )
 

@@ -219,8 +219,10 @@ class Enrolment(EnrolmentServiceServicer):
             if existing is None:
                 claims.check_labels(cluster, token, applicant.name)
                 claims.check_passwords(cluster, token, applicant.name, coordinator.records)
+                claims.check_pool(cluster, token, applicant.name, coordinator.records)
                 host = self._new_host(applicant, token, cluster)
             else:
+                claims.check_same_pool(token, existing)
                 host = _readmitted_host(existing, applicant)
             check_families(cluster.cluster, host)
             claims.check_addresses(cluster, host, coordinator.records)
@@ -257,6 +259,7 @@ class Enrolment(EnrolmentServiceServicer):
             run_modes=entry.run_modes if entry else {},
             kubelet=entry.own_kubelet if entry else HostKubelet(),
             bmc=entry.bmc if entry else None,
+            pool=cluster.cluster.node_pool(token.pool),
             key_step=cluster.rotation.done if cluster.rotation else "",
             overrides=cluster.overrides,
             ignored_checks=applicant.ignored_checks,

@@ -143,6 +143,9 @@ def describe(
     status = session.status
     open_upgrade = host.node_upgrade if host.node_upgrade and not host.node_upgrade.done else None
     feature_fields = _feature_fields(coordinator, (host,)).get(host.name, {})
+    pending_settings = [*host.settings, *host.fields]
+    if cluster and host.is_behind_pool(cluster.cluster):
+        pending_settings.append("nodePools")
     return HostOverview(
         name=host.name,
         role=host.role,
@@ -158,9 +161,10 @@ def describe(
         upgrading_to=open_upgrade.version if open_upgrade else "",
         identity=host.identity(now),
         paused_until=host.paused_until,
-        labels=host.labels,
-        taints=host.taints,
-        pending_settings=tuple(sorted((*host.settings, *host.fields))),
+        labels=host.node_labels,
+        taints=host.node_taints,
+        pool=host.pool_name,
+        pending_settings=tuple(sorted(pending_settings)),
         refusal=session.refused,
         refused_hint=session.refused_hint,
         contested=host.contested,

@@ -14,12 +14,15 @@ from functools import partial
 from typing import Any
 
 import msgspec
+from kubefort.kubeadm.node_pools import with_pool
 from kubefort.model import document
 from kubefort.model.access import OperatorRole
 from kubefort.model.network import bgp
 from kubefort.model.operations.operation import RolloutOptions
-from kubefort.model.settings.cluster import WORKER
+from kubefort.model.settings.cluster import WORKER, Cluster, NodePool
+from kubefort.model.settings.host_files import files_for
 from kubefort.model.versions import FORMER_ROLE_KEY, ROLE_KEY
+from kubefort.redaction.settings import has_secret
 
 from kubefort_coordinator.core.api.access import ACCESS, short_name
 from kubefort_coordinator.core.context import Coordinator
@@ -56,7 +59,7 @@ OPERATOR_TYPES: Mapping[str, tuple[str, ...]] = {
     "upgrade-component": (*_UPGRADE, "component"),
 }
 
-_OPERATOR_TOKEN_FIELDS = {"role", "lifetime_s", "uses", "labels", "taints"}
+_OPERATOR_TOKEN_FIELDS = {"role", "lifetime_s", "uses", "labels", "taints", "pool"}
 """The fields of CreateTokenRequest that the role "operator" may set."""
 
 _FORCED_DRAIN = ("deleteEmptydirData", "deleteUnmanagedPods", "ignoreAdmissionErrors", "confirmed")
@@ -124,6 +127,8 @@ def _operator_may_abort_or_resume(request: Any, coordinator: Coordinator, *, res
 def _operator_may_create_token(request: Any, records: Records) -> bool:
     if request.role != WORKER or _labels_need_admin(request.labels, records):
         return False
+    if pool_needs_admin(request.pool, records):
+        return False
     given_fields = {field.name for field, _ in request.ListFields()}
     return given_fields <= _OPERATOR_TOKEN_FIELDS
 
@@ -133,7 +138,7 @@ def _operator_may_delete_token(request: Any, records: Records) -> bool:
     token = records.token(token_id)
     if token is None:
         return True
-    if token.role != WORKER or _is_privileged(token.host, records):
+    if token.role != WORKER or _is_privileged(token.host, records) or pool_needs_admin(token.pool, records):
         return False
     return not _labels_need_admin(token.labels, records)
 
@@ -223,7 +228,7 @@ def _is_privileged(name: str, records: Records) -> bool:
     if host is None:
         return False
     runs_coordinator = host.address == records.settings().address
-    return host.role != WORKER or runs_coordinator or any(map(is_privileged_label, host.labels))
+    return host.role != WORKER or runs_coordinator or any(map(is_privileged_label, host.node_labels))
 
 
 def _labels_need_admin(labels: Mapping[str, str | None], records: Records, host_name: str | None = None) -> bool:
@@ -243,6 +248,31 @@ def _labels_need_admin(labels: Mapping[str, str | None], records: Records, host_
         if any(bgp.reveals_password(settings, key, value) for key, value in labels.items()):
             return True
     return False
+
+
+def pool_needs_admin(name: str, records: Records) -> bool:
+    """Return whether only an admin's token may admit hosts to a pool. False for an unknown pool, and for "".
+
+    The settings in an unfinished operation count too, because it gives them to the hosts that join meanwhile.
+    """
+    record = records.cluster()
+    if not name or record is None:
+        return False
+    pools = list(record.cluster.node_pools)
+    for operation in records.operations():
+        if operation.state.kind == "configure" and operation.state.status not in ("succeeded", "aborted"):
+            pools += msgspec.convert(operation.arguments.get("nodePools") or (), list[NodePool])
+    return any(_is_privileged_pool(pool, record.cluster) for pool in pools if pool.name == name)
+
+
+def _is_privileged_pool(pool: NodePool, cluster: Cluster) -> bool:
+    """Return whether a pool gives its hosts files, credentials or trusted pods that other workers do not get."""
+    if pool.files or any(map(is_privileged_label, pool.labels)):
+        return True
+    # A worker also gets the files of the cluster that its kubelet's settings name.
+    if files_for(with_pool(cluster, pool), WORKER) != files_for(cluster, WORKER):
+        return True
+    return has_secret(pool.kubelet) or has_secret(pool.kubelet_extra_args)
 
 
 def is_privileged_label(key: str) -> bool:

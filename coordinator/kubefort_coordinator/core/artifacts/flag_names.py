@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from kubefort.config import flag_probe
-from kubefort.config.flag_check import name_problems, unconfirmed_names
+from kubefort.config.flag_check import name_problems, pool_settings, unconfirmed_names
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.document import encode
 from kubefort.model.settings.cluster import Cluster, HostKubelet
@@ -22,7 +22,7 @@ def require_known_flags(cluster: Cluster, bundles: Bundles) -> None:
 
     Call this within `off_loop.run`: it runs a bundle's binary with --help for each name that the table does not list.
     """
-    if not any(unconfirmed_names(cluster)):
+    if not any(any(unconfirmed_names(settings)) for settings in (cluster, *pool_settings(cluster))):
         return
     find_binary = partial(bundles.executable, cluster.kubernetes_version)
     problems = off_loop.result(encode(cluster), lambda: asyncio.run(name_problems(cluster, find_binary, strict=False)))

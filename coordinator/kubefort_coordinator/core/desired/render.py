@@ -13,6 +13,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
+from kubefort.kubeadm.node_pools import registration_labels, with_pool
 from kubefort.model.hosts.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stage, Upgrade
 from kubefort.model.network import bgp
 from kubefort.model.settings import named_addons
@@ -108,10 +109,11 @@ def node_of(cluster: Cluster, host: HostRecord) -> Node:
         address=host.address,
         role=host.role,
         pod_cidrs=pod_cidrs(cluster, host.pod_index),
-        labels=host.labels,
-        taints=host.taints,
+        labels=host.node_labels,
+        taints=host.node_taints,
         second_address=second_address(cluster, host) or "",
         previous_addresses=host.previous_addresses,
+        registration_labels=registration_labels(host.pool, host.labels),
     )
 
 
@@ -296,8 +298,8 @@ def render(
 
 
 def _host_settings(cluster: Cluster, host: HostRecord) -> Cluster:
-    """Return the cluster's settings with the host's own, and without those on which this host does not act."""
-    settings = for_host(cluster_of(cluster, host), host.kubelet)
+    """Return the cluster's settings with the pool's and the host's, without those on which this host does not act."""
+    settings = for_host(with_pool(cluster_of(cluster, host), host.pool), host.kubelet)
     settings = msgspec.structs.replace(
         settings, files=files_for(settings, host.role), bgp=bgp.of_host(settings.bgp, host), **_COORDINATOR_ONLY
     )
@@ -346,7 +348,8 @@ def _candidates(record: ClusterRecord, hosts: Iterable[HostRecord], host: HostRe
         return ()
     names = set(bootstrap_sample(record)) - {host.name}
     candidates = [candidate for candidate in hosts if candidate.name in names and candidate.stage == "enrolled"]
-    return tuple(node_of(record.cluster, candidate) for candidate in candidates)
+    # A host learns nothing about another host's pool.
+    return tuple(node_of(record.cluster, msgspec.structs.replace(candidate, pool=None)) for candidate in candidates)
 
 
 HOST_OWNED_FIELDS = ("renew_before", "restarts", "snapshots")

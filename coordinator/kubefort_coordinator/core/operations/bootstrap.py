@@ -125,6 +125,7 @@ def check_settings(arguments: BootstrapArguments, coordinator: Coordinator, *, n
     _require_valid_settings(arguments, new=new)
     # The signature is verified before any binary of the bundle runs.
     coordinator.bundles.require_signed(version, cluster.trusted_keys)
+    _require_pools_of_enrolled_hosts(arguments, coordinator)
     feature.check(coordinator, arguments)
     require_known_flags(cluster, coordinator.bundles)
     require_etcd_flags(cluster, coordinator.bundles.get(version).etcd_version)
@@ -150,6 +151,24 @@ def _require_valid_settings(arguments: BootstrapArguments, *, new: bool) -> None
     version = cluster.kubernetes_version
     if unsupported := unknown(cluster, version):
         raise InvalidInput(f"{version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml")
+
+
+def _require_pools_of_enrolled_hosts(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if a repeated bootstrap would put an enrolled host into another pool, or remove its pool."""
+    listed_pools = {entry.name: entry.pool for entry in entries(arguments)}
+    for host in coordinator.records.hosts():
+        pool_name = listed_pools.get(host.name, host.pool_name)
+        # The host has picked its own name, perhaps before cluster.yaml listed it.
+        if pool_name and pool_name != host.pool_name:
+            raise Refused(
+                f"cannot put {host.name} into the pool {pool_name}: it has enrolled without a token for that pool",
+                f"omit the pool of {host.name} for now, and move it with `kfctl apply` when the cluster is ready",
+            )
+        if pool_name and arguments.cluster.node_pool(pool_name) is None:
+            raise Refused(
+                f"cannot remove the pool {pool_name}: it has the host {host.name}",
+                f"keep the pool in cluster.yaml, or list {host.name} under hosts",
+            )
 
 
 def _require_artifacts(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
@@ -214,8 +233,12 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
 
     for host in coordinator.records.hosts():
         entry = next((entry for entry in expected if entry.name == host.name), None)
+        pool = cluster.node_pool(entry.pool if entry else host.pool_name)
+        updated = msgspec.structs.replace(host, pool=pool)
         if entry is not None:
-            coordinator.records.put_host(_with_settings(host, entry))
+            updated = _with_settings(updated, entry)
+        if updated != host:
+            coordinator.records.put_host(updated)
 
 
 def _create_client_csrs(coordinator: Coordinator) -> None:

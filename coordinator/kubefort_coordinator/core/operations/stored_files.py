@@ -52,7 +52,7 @@ def in_use(records: Records) -> set[str]:
     """Return the secret names of the files that the cluster, a host, a feature or an unfinished operation refers to."""
     cluster = records.cluster()
     feature_records = [msgspec.Raw(body) for _, body in records.store.items(FEATURE)]
-    host_settings = [(host.fields, host.attempt, host.bmc) for host in records.hosts()]
+    host_settings = [(host.fields, host.attempt, host.bmc, host.pool) for host in records.hosts()]
     unfinished_arguments = [
         operation.arguments
         for operation in records.operations()

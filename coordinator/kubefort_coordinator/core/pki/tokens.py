@@ -17,7 +17,8 @@ import msgspec
 from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.access import TOKEN_LIFETIME_S
-from kubefort.model.settings.cluster import Role, Taint
+from kubefort.model.settings.cluster import WORKER, Role, Taint
+from kubefort.model.text import printable
 from kubefort.pki.ca import BACKDATED
 from kubefort.system import log
 
@@ -29,6 +30,7 @@ _TOKEN_FORMAT = re.compile(r"(?P<id>[a-z0-9]{6})\.(?P<secret>[a-z0-9]{16})")
 _ALPHABET = string.ascii_lowercase + string.digits
 _HINT = "create a new token with `kfctl token create`"
 _MAX_LABELS = 64
+_MAX_QUOTED_LENGTH = 63
 _WINDOW_S = 60.0
 _TRIES_PER_ADDRESS = 10
 _TRIES_PER_TOKEN = 60
@@ -90,6 +92,7 @@ class Tokens:
         created_by: str = "",
         labels: Mapping[str, str] | None = None,
         taints: tuple[Taint, ...] = (),
+        pool: str = "",
     ) -> str:
         """Return a new token, and delete long-expired ones.
 
@@ -105,6 +108,8 @@ class Tokens:
             raise InvalidInput(f"a token can have at most {_MAX_LABELS} labels and taints")
         if problems := [problem.message for problem in check_labels_and_taints("", labels, taints)]:
             raise InvalidInput("; ".join(problems))
+        if pool:
+            self._require_pool(pool, role)
         self._delete_long_expired()
 
         # kubeadm's format is abcdef.0123456789abcdef: a public ID and a secret.
@@ -122,9 +127,27 @@ class Tokens:
             labels=labels,
             taints=taints,
             created=now,
+            pool=pool,
         )
         self._records.put_token(record)
         return f"{id}.{secret}"
+
+    def _require_pool(self, name: str, role: Role) -> None:
+        """Raise InvalidInput unless hosts of this role can join the pool, and Refused if there is no cluster."""
+        if role != WORKER:
+            raise InvalidInput("only workers can be in a pool", "omit --pool or --role")
+        cluster = self._records.require_cluster().cluster
+        if cluster.node_pool(name) is None:
+            names = ", ".join(pool.name for pool in cluster.node_pools) or "none"
+            raise InvalidInput(
+                f"unknown pool {printable(name, _MAX_QUOTED_LENGTH)} (the cluster has {names})",
+                "add the pool to nodePools in cluster.yaml, and run `kfctl apply -f cluster.yaml`",
+            )
+
+    def valid(self) -> list[TokenRecord]:
+        """Return the tokens that have uses left and have not expired."""
+        now = self._clock()
+        return [token for token in self._records.tokens() if token.uses_left > 0 and token.expires > now]
 
     def _delete_long_expired(self) -> None:
         for record in self._records.tokens():

@@ -8,6 +8,7 @@ as a whole. A complete file sets every setting (see `omissions`).
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
@@ -37,10 +38,12 @@ from kubefort.model.settings.cluster import (
     HostEntry,
     HostFile,
     HostKubelet,
+    NodePool,
     RunMode,
     Taint,
 )
 from kubefort.model.settings.host_files import is_stored
+from kubefort.model.text import format_names
 from kubefort.redaction.settings import is_secret
 from kubefort.system import signatures
 
@@ -332,6 +335,8 @@ def _plan_configure(
     nodes = _compare_labels_and_taints(plan, members, file, written)
     fields = _compare_cluster_fields(plan, cluster, members, file, written)
     kubelets = _compare_host_kubelets(plan, members, file, written)
+    node_pools = _compare_node_pools(plan, cluster, members, file, written)
+    host_pools = _compare_host_pools(plan, members, file, written)
     arguments = ConfigureArguments(
         components=components,
         run_modes=default_run_modes,
@@ -340,6 +345,8 @@ def _plan_configure(
         fields=fields,
         kubelets=kubelets,
         removed_sans=removed_sans,
+        node_pools=node_pools,
+        host_pools=host_pools,
     )
     if arguments != ConfigureArguments():
         plan.operations.append(("configure", arguments))
@@ -442,6 +449,51 @@ def _compare_host_kubelets(
     return new_kubelets
 
 
+def _compare_node_pools(
+    plan: Changes, cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
+) -> tuple[NodePool, ...] | None:
+    """Note the differences, and return all pools if one changes or its change was interrupted. Otherwise None."""
+    new_pools = file.node_pools if "nodePools" in written else cluster.node_pools
+    old_by_name = {pool.name: pool for pool in cluster.node_pools}
+    new_by_name = {pool.name: pool for pool in new_pools}
+    for name in old_by_name | new_by_name:
+        if name not in new_by_name:
+            plan.differences.append(f"nodePools: remove {name}")
+            continue
+        if name not in old_by_name:
+            plan.differences.append(f"nodePools: add {name}")
+        _note_pool(plan, old_by_name.get(name, NodePool(name)), new_by_name[name])
+
+    behind = [host.name for host in members if host.is_behind_pool(cluster)]
+    if behind:
+        plan.differences.append(f"nodePools: finish an interrupted change on {format_names(behind)}")
+    if behind or old_by_name != new_by_name:
+        return new_pools
+    return None
+
+
+def _note_pool(plan: Changes, old: NodePool, new: NodePool) -> None:
+    for setting in msgspec.structs.fields(NodePool):
+        plan.note_nested(
+            f"nodePools.{new.name}.{setting.encode_name}",
+            _displayed(setting.name, getattr(old, setting.name)),
+            _displayed(setting.name, getattr(new, setting.name)),
+        )
+
+
+def _compare_host_pools(
+    plan: Changes, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings
+) -> dict[str, str]:
+    """Note the differences, and return the name of the new pool, or "" for none, of each host that moves."""
+    current_pools = {host.name: host.pool_name for host in members}
+    moves = {}
+    for entry, written_entry in _host_entries(file, written):
+        if "pool" in written_entry and entry.pool != current_pools[entry.name]:
+            plan.note(f"hosts.{entry.name}.pool", current_pools[entry.name], entry.pool)
+            moves[entry.name] = entry.pool
+    return moves
+
+
 def _node_change(host: HostRecord, labels: dict[str, str], taints: tuple[Taint, ...]) -> NodeChange:
     """Return the change that gives the host exactly these labels and taints."""
     label_changes: dict[str, str | None] = {}
@@ -539,7 +591,8 @@ def _masked(path: str, value: object) -> object:
         return [_masked(path, item) for item in value]
     if not isinstance(value, str):
         return value
-    is_digest = is_stored(value) or path.startswith(("files.", "trustedKeys"))
+    is_file = re.match(r"(nodePools\.[^.]+\.)?files\.", path) is not None
+    is_digest = is_stored(value) or is_file or path.startswith("trustedKeys")
     if not is_digest and is_secret(tuple(path.split(".")), value):
         return HIDDEN
     return value

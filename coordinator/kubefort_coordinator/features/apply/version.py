@@ -104,6 +104,7 @@ def _plan_upgrades(
 
     can_go_first = configure is not None and _is_valid_now(configure, coordinator)
     has_interrupted_change = any(member.settings or member.fields or member.attempt for member in members)
+    has_interrupted_change |= any(member.is_behind_pool(current) for member in members)
     may_be_fix = has_interrupted_change or _is_new_since_upgrade_stopped(configure, coordinator)
     if can_go_first and may_be_fix:
         return multi_minor.plan(arguments, coordinator, wanted), True

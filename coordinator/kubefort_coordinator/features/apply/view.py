@@ -17,7 +17,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model.document import Document, Object
 from kubefort.model.settings import host_files
 from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
-from kubefort.model.settings.removed_flags import in_version
+from kubefort.model.settings.removed_flags import in_version, kubelet_only, pool_in_version
 from kubefort.redaction.settings import is_secret
 from msgspec.structs import fields, replace
 
@@ -89,18 +89,18 @@ def in_effect(cluster: Cluster, members: list[HostRecord]) -> tuple[Cluster, lis
     """Return the records without the flags and feature gates that an upgrade has dropped, and keeps for a rollback."""
     hosts = []
     for member in members:
-        if member.kubelet == HostKubelet():
-            hosts.append(member)
-        else:
-            hosts.append(replace(member, kubelet=_kubelet_in_version(member.kubelet, cluster.kubernetes_version)))
+        host = member
+        if host.kubelet != HostKubelet():
+            host = replace(host, kubelet=_kubelet_in_version(host.kubelet, cluster.kubernetes_version))
+        if host.pool is not None:
+            host = replace(host, pool=pool_in_version(host.pool, cluster.kubernetes_version))
+        hosts.append(host)
     return in_version(cluster), hosts
 
 
 def _kubelet_in_version(kubelet: HostKubelet, version: str) -> HostKubelet:
     """Return a host's kubelet settings without the flags and feature gates that `version` has removed."""
-    # `in_version` works on a Cluster, so wrap the settings in an otherwise empty one.
-    wrapper = Cluster("", kubelet=kubelet.fields, components={"kubelet": ComponentSettings(extra_args=kubelet.flags)})
-    wrapper = in_version(wrapper, version)
+    wrapper = in_version(kubelet_only(kubelet, version))
     return HostKubelet(wrapper.kubelet, wrapper.component("kubelet").extra_args)
 
 
@@ -128,6 +128,8 @@ def _is_public(keys: KeyPath) -> bool:
     """Return whether the setting at this path is never redacted. Of a host, only the kubelet's settings can be."""
     if keys[0] in _PUBLIC_SETTINGS:
         return True
+    if keys[0] == "nodePools":
+        return keys[1] in ("name", "labels", "taints")
     return keys[0] == "hosts" and not keys[1].startswith("kubelet")
 
 
@@ -168,6 +170,7 @@ def _host_entry(cluster: Cluster, host: HostRecord) -> HostEntry:
         kubelet=host.kubelet.fields,
         kubelet_extra_args=host.kubelet.flags,
         bmc=host.bmc,
+        pool=host.pool_name,
     )
 
 

@@ -91,8 +91,8 @@ def _state_by_subject(records: Records) -> dict[str, object]:
     other_cluster_settings = replace(record.cluster, kubernetes_version="", addons=())
     host_settings = {}
     for host in records.hosts():
-        if host.run_modes or host.kubelet != HostKubelet() or host.overrides:
-            host_settings[host.name] = (host.run_modes, host.kubelet, host.overrides)
+        if host.run_modes or host.kubelet != HostKubelet() or host.overrides or host.pool:
+            host_settings[host.name] = (host.run_modes, host.kubelet, host.overrides, host.pool)
     state["settings"] = (other_cluster_settings, host_settings)
     return state
 

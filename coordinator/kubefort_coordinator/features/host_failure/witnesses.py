@@ -74,7 +74,7 @@ class _WitnessCandidate(NamedTuple):
 
 def _rack_of(host: HostRecord, bgp_settings: Bgp | None) -> _Rack:
     peers = tuple(peer.address for peer in bgp.peers_of(bgp_settings, host))
-    return _Rack(host.labels.get(ZONE, ""), peers)
+    return _Rack(host.node_labels.get(ZONE, ""), peers)
 
 
 def choose(coordinator: Coordinator, host: HostRecord, *, at_once: bool = False) -> list[HostRecord]:

@@ -9,7 +9,7 @@ from typing import ClassVar
 from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.operations.operation import LabelArguments, NodeChange
-from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.settings.cluster import CONTROL_PLANE, NodePool
 from kubefort.model.versions import ROLE_KEY
 
 from kubefort_coordinator.core.checks import bgp_peers
@@ -25,6 +25,7 @@ from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import Admission, OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.phases import writes
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.nodes import drain
 
 
@@ -55,8 +56,36 @@ class LabelNode(Phase):
         kubernetes = coordinator.kubernetes()
         if await kubernetes.get("Node", self.host) is None:
             raise Refused(f"node {self.host} not found", "run `kubectl get nodes` to list the nodes")
-        await node_write(self.host, self.change).send(kubernetes)
+        await node_write(self.host, _keeping_pool(self.change, host.pool)).send(kubernetes)
         return DONE
+
+
+def _keeping_pool(change: NodeChange, pool: NodePool | None) -> NodeChange:
+    """Return a change after which the Node has the pool's label or taint again, if the host's own is removed."""
+    if pool is None:
+        return change
+    labels = {key: pool.labels.get(key) if value is None else value for key, value in change.labels.items()}
+    _, unaffected_taints = apply_label_change({}, pool.taints, NodeChange(untaint=change.untaint))
+    restored_taints = [taint for taint in pool.taints if taint not in unaffected_taints]
+    return NodeChange(labels=labels, taints=(*restored_taints, *change.taints), untaint=change.untaint)
+
+
+def _require_no_removal_from_pool(host: HostRecord, change: NodeChange) -> None:
+    """Raise Refused if the change removes a label or a taint that the host has only from its pool."""
+    if host.pool is None:
+        return
+    inherited = [key for key in host.pool.labels if key not in host.labels]
+    removed = [key for key in inherited if key in change.labels and change.labels[key] is None]
+    own_taint_keys = {taint.key for taint in host.taints}
+    _, unaffected_taints = apply_label_change({}, host.pool.taints, NodeChange(untaint=change.untaint))
+    for taint in host.pool.taints:
+        if taint not in unaffected_taints and taint.key not in own_taint_keys:
+            removed.append(taint.key)
+    if removed:
+        raise Refused(
+            f"cannot remove {removed[0]} from {host.name}: it comes from the pool {host.pool.name}",
+            "change the pool or move the host in cluster.yaml, and run `kfctl apply -f cluster.yaml`",
+        )
 
 
 def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
@@ -69,6 +98,7 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("; ".join(problems), "write labels like disk=ssd and taints like dedicated=db:NoSchedule")
     if not labels and not change.taints and not change.untaint:
         raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
+    _require_no_removal_from_pool(coordinator.records.require_host(arguments.host), change)
     taint_keys = {taint.key for taint in change.taints}
     taint_keys.update(removal.partition(":")[0] for removal in change.untaint)  # each is KEY or KEY:EFFECT
     if out_of_service.KEY in taint_keys and coordinator.records.require_host(arguments.host).power.fence:

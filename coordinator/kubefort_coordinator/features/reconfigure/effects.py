@@ -5,16 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import msgspec
+from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
+from kubefort.kubeadm.node_pools import with_pool
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.network import bgp
 from kubefort.model.operations.operation import ConfigureArguments
 from kubefort.model.settings import host_files
-from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, NodePool
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.features.reconfigure.node_pools import with_new_pools
 
 
 def requested(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
@@ -22,6 +25,7 @@ def requested(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
     changed = with_settings(cluster, arguments.components)
     changed = with_run_modes(changed, arguments.run_modes)
     changed = with_fields(changed, arguments.fields)
+    changed = with_new_pools(arguments, changed)
     kept_sans = [name for name in cluster.cert_sans if name not in arguments.removed_sans]
     return msgspec.structs.replace(changed, cert_sans=(*kept_sans, *arguments.cert_sans))
 
@@ -62,6 +66,14 @@ def restarted_by(old: Cluster, new: Cluster) -> set[str]:
     return restarted
 
 
+def restarts_for_pool(coordinator: Coordinator, host: HostRecord, pool: NodePool | None) -> set[str]:
+    """Return the components that the host must restart to get `pool` instead of the one that it has."""
+    settings = cluster_of(coordinator.records.require_cluster().cluster, host)
+    old = for_host(with_pool(settings, host.pool), host.kubelet)
+    new = for_host(with_pool(settings, pool), host.kubelet)
+    return restarted_by(old, new) & components_on(coordinator, host.name)
+
+
 def restarts_on_host(
     coordinator: Coordinator,
     host: HostRecord,
@@ -83,6 +95,10 @@ def restarts_on_host(
     if new == old:
         return None
 
-    restarted = restarted_by(old, new) & components_on(coordinator, host.name)
+    restarted = restarted_by(old, new)
+    if host.pool is not None:
+        # The pool's kubelet settings can name a file of the cluster.
+        restarted |= restarted_by(with_pool(old, host.pool), with_pool(new, host.pool))
+    restarted &= components_on(coordinator, host.name)
     # Reverse alphabetical order puts etcd after the Kubernetes components, because preparing etcd moves its leader.
     return sorted(restarted, reverse=True)

@@ -11,7 +11,7 @@ from typing import ClassVar
 import msgspec
 from kubefort.model.network import bgp
 from kubefort.model.operations.operation import ConfigureArguments
-from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, RunMode
+from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostKubelet, NodePool, RunMode
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.checks import bgp_peers, etcd_members, host_health
@@ -23,9 +23,12 @@ from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.restart import now
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.features.nodes.labels import node_write
+from kubefort_coordinator.features.reconfigure import node_pools
 from kubefort_coordinator.features.reconfigure.convert import record_run_modes
 from kubefort_coordinator.features.reconfigure.effects import (
     components_on,
+    restarts_for_pool,
     restarts_on_host,
 )
 
@@ -110,12 +113,14 @@ class Reconfigure(_ChangeSettings):
 
     Attributes:
         kubelets: Host → the kubelet settings that replace those of that host.
+        pools: Host → the pool that it gets, or None if it leaves its pool.
         _established_since: (host, generation of its spec) → the monotonic time since which its BGP sessions are up.
     """
 
     fields: Mapping[str, object] = field(default_factory=dict)
     components: Mapping[str, ComponentSettings] = field(default_factory=dict)
     kubelets: Mapping[str, HostKubelet] = field(default_factory=dict)
+    pools: Mapping[str, NodePool | None] = field(default_factory=dict)
     name: ClassVar[str] = "reconfigure"
     _established_since: dict[tuple[str, int], float] = field(
         default_factory=dict, init=False, compare=False, repr=False
@@ -128,16 +133,30 @@ class Reconfigure(_ChangeSettings):
     def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
         restarted = restarts_on_host(coordinator, host, self.components, self.fields)
         kubelet = self.kubelets.get(host.name, host.kubelet)
+        pool = self.pools.get(host.name, host.pool)
         has_settings_already = restarted is None
-        if has_settings_already and kubelet == host.kubelet:
+        if has_settings_already and kubelet == host.kubelet and pool == host.pool:
             return {}
-        restart_requests = dict.fromkeys(restarted or (), now(coordinator))
-        return {
+        to_restart = list(restarted or ())
+        if pool != host.pool:
+            to_restart += sorted(restarts_for_pool(coordinator, host, pool))
+        restart_requests = dict.fromkeys(to_restart, now(coordinator))
+        changes: HostChanges = {
             "kubelet": kubelet,
             "fields": {**host.fields, **self.fields},
             "settings": {**host.settings, **self.components},
             "restarts": {**host.restarts, **restart_requests},
         }
+        changes.update(node_pools.host_changes(host, pool))
+        return changes
+
+    async def finish(self, coordinator: Coordinator, name: str) -> str | None:
+        """Give the Node the labels and taints of its new pool. Until now, a revert had nothing to undo there."""
+        host = coordinator.records.require_host(name)
+        if host.pool_leftovers is not None:
+            await node_write(name, node_pools.node_change(host, host.pool)).send(coordinator.kubernetes())
+            coordinator.publisher.update_host(name, pool_leftovers=None, attempt=None)
+        return None
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
         restarted = restarts_on_host(coordinator, host, self.components, self.fields) or []

@@ -18,7 +18,7 @@ import msgspec
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.operations.operation import ConfigureArguments, Loss
-from kubefort.model.settings.cluster import SETTINGS, Cluster, HostKubelet
+from kubefort.model.settings.cluster import SETTINGS, Cluster, HostKubelet, NodePool
 from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.model.text import format_names
 
@@ -43,7 +43,7 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
-from kubefort_coordinator.features.reconfigure import convert, restart
+from kubefort_coordinator.features.reconfigure import convert, node_pools, restart
 from kubefort_coordinator.features.reconfigure.cert_sans import AddCertSANs, RemoveCertSANs
 from kubefort_coordinator.features.reconfigure.control_plane_taint import AdmitWorkloads, taint_writes
 from kubefort_coordinator.features.reconfigure.core_components import (
@@ -82,12 +82,15 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
     recorded = coordinator.records.require_bootstrapped_cluster().cluster
     unfinished = [host.name for host in members if _has_unfinished_change(host)]
     new = with_fields(with_settings(recorded, arguments.components), arguments.fields)
-    restores_recorded_settings = bool(unfinished) and not arguments.kubelets and not restarted_by(recorded, new)
+    arguments = node_pools.with_affected_hosts(arguments, coordinator)
+    changes_single_hosts = bool(arguments.kubelets or arguments.host_pools)
+    restores_recorded_settings = bool(unfinished) and not changes_single_hosts and not restarted_by(recorded, new)
     if restores_recorded_settings:
         # Skip the health checks between hosts, because the bad settings may still be doing damage.
         open_gate = msgspec.structs.replace(arguments.gate, settle_s=0.0, ignored=get_args(GateName))
         arguments = msgspec.structs.replace(arguments, gate=open_gate)
-    return rollout.resolve(arguments, coordinator, [host.name for host in members], first=unfinished)
+    first = unfinished + [host.name for host in members if host.is_behind_pool(recorded)]
+    return rollout.resolve(arguments, coordinator, [host.name for host in members], first=first)
 
 
 def _has_unfinished_change(host: HostRecord) -> bool:
@@ -96,11 +99,13 @@ def _has_unfinished_change(host: HostRecord) -> bool:
 
 
 def replan(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
-    """Follow joins and removals, and drop the labels and kubelet settings of the removed hosts."""
+    """Follow joins and removals, and drop the labels, kubelet settings and pools of the removed hosts."""
     members = {host.name for host in coordinator.hosts.members()}
     nodes = {name: change for name, change in arguments.nodes.items() if name in members}
     kubelets = {name: kubelet for name, kubelet in arguments.kubelets.items() if name in members}
-    return msgspec.structs.replace(rollout.replan(arguments, coordinator), nodes=nodes, kubelets=kubelets)
+    host_pools = {name: pool for name, pool in arguments.host_pools.items() if name in members}
+    arguments = msgspec.structs.replace(arguments, nodes=nodes, kubelets=kubelets, host_pools=host_pools)
+    return node_pools.with_affected_hosts(rollout.replan(arguments, coordinator), coordinator)
 
 
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
@@ -124,7 +129,7 @@ def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator,
         planned.append(RaiseQuota(quota=quota))
 
     changes_to_hosts = [arguments.components, fields, arguments.kubelets, arguments.nodes, arguments.cert_sans]
-    if any(changes_to_hosts) and _may_change_kubeadm_config(arguments):
+    if arguments.host_pools or (any(changes_to_hosts) and _may_change_kubeadm_config(arguments)):
         planned.append(writes.TryWrites(writes=partial(_required_writes, arguments, coordinator, is_repair=is_repair)))
     if fields.get("bgp"):
         planned.append(CheckBgp(arguments=arguments))
@@ -168,6 +173,8 @@ def _completion_phases(arguments: ConfigureArguments, *, is_repair: bool) -> lis
                 components=arguments.components, run_modes=arguments.run_modes, fields=fields, skipped=arguments.skipped
             )
         )
+    if arguments.node_pools is not None:
+        planned.append(node_pools.RecordPools(pools=arguments.node_pools))
 
     if "bgp" in fields:
         planned.append(ReleaseTunnel(skipped=arguments.skipped))
@@ -187,6 +194,7 @@ def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hos
     batches = rollout.batches(arguments, coordinator, changing_hosts)
     affected = affected_components(arguments)
     restart_requests = coordinator.records.require_cluster().restarts
+    pools = node_pools.wanted_pools(arguments, coordinator)
 
     before: list[Phase] = []
     if batches and "etcd" in affected and len(coordinator.hosts.control_planes("etcd")) > 1:
@@ -194,25 +202,34 @@ def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hos
     return rollout.phases(
         arguments,
         coordinator,
-        partial(_batch_phases, arguments, coordinator, restart_requests),
+        partial(_batch_phases, arguments, coordinator, restart_requests, pools),
         order=batches,
         restarts=affected,
-        affects_pods=bool(arguments.kubelets),
-        done=partial(_needs_no_restart, arguments, coordinator),
+        affects_pods=bool(arguments.kubelets or pools),
+        done=partial(_needs_no_restart, arguments, coordinator, pools),
         before=before,
     )
 
 
 def _batch_phases(
-    arguments: ConfigureArguments, coordinator: Coordinator, restart_requests: Mapping[str, str], batch: rollout.Batch
+    arguments: ConfigureArguments,
+    coordinator: Coordinator,
+    restart_requests: Mapping[str, str],
+    pools: Mapping[str, NodePool | None],
+    batch: rollout.Batch,
 ) -> list[Phase]:
     """Return the phases that change one batch. If only component settings change, one component restarts at a time.
 
-    `restart_requests` maps each component to the time at which `begin` requested its restart.
+    `restart_requests` maps each component to the time at which `begin` requested its restart. `pools` has the
+    new pool of each host whose pool changes.
     """
     components = arguments.components
-    if arguments.fields or arguments.kubelets:
-        return [Reconfigure(hosts=batch, fields=arguments.fields, components=components, kubelets=arguments.kubelets)]
+    if arguments.fields or arguments.kubelets or pools:
+        return [
+            Reconfigure(
+                hosts=batch, fields=arguments.fields, components=components, kubelets=arguments.kubelets, pools=pools
+            )
+        ]
 
     planned: list[Phase] = []
     for component in RESTART_ORDER:
@@ -232,16 +249,20 @@ def _batch_phases(
 
 
 def _applies_to_host(arguments: ConfigureArguments, coordinator: Coordinator, name: str) -> bool:
-    """Return whether the change includes cluster fields, the host's kubelet, or a component that the host runs."""
-    if arguments.fields or name in arguments.kubelets:
+    """Return whether the change includes cluster fields, the host's kubelet or pool, or a component that it runs."""
+    if arguments.fields or name in arguments.kubelets or name in arguments.host_pools:
         return True
     return not components_on(coordinator, name).isdisjoint(arguments.components)
 
 
-def _needs_no_restart(arguments: ConfigureArguments, coordinator: Coordinator, name: str) -> bool:
+def _needs_no_restart(
+    arguments: ConfigureArguments, coordinator: Coordinator, pools: Mapping[str, NodePool | None], name: str
+) -> bool:
     """Return whether the host has the new settings already, or can take them without restarting a component."""
     host = coordinator.records.require_host(name)
     if name in arguments.kubelets and arguments.kubelets[name] != host.kubelet:
+        return False
+    if name in pools and pools[name] != host.pool:
         return False
     return not restarts_on_host(coordinator, host, arguments.components, arguments.fields)
 
@@ -259,14 +280,18 @@ def _hosts_that_only_get_files(arguments: ConfigureArguments, coordinator: Coord
     cluster_wide_file_users = users_of_changed_files(cluster)
     files_only_hosts = []
     for name in arguments.hosts:
-        if name in arguments.skipped or name in arguments.kubelets:
+        if name in arguments.skipped or name in arguments.kubelets or name in arguments.host_pools:
             continue
         host = coordinator.records.require_host(name)
         file_users = set(cluster_wide_file_users)
-        has_own_kubelet_settings = host.kubelet != HostKubelet()
+        has_own_kubelet_settings = host.kubelet != HostKubelet() or host.pool is not None
         if _has_unfinished_change(host) or has_own_kubelet_settings:
             # The host's settings differ from the cluster's, so other components may use the files there.
-            file_users |= users_of_changed_files(for_host(cluster_of(cluster, host), host.kubelet))
+            inherited = cluster_of(cluster, host)
+            if host.pool is not None:
+                # The pool's own files do not change.
+                inherited = for_host(inherited, host.pool.own_kubelet)
+            file_users |= users_of_changed_files(for_host(inherited, host.kubelet))
         needs_restart = bool(file_users) and not file_users.isdisjoint(components_on(coordinator, name))
         is_being_changed = host.attempt is not None
         if not needs_restart and not is_being_changed:
@@ -312,6 +337,8 @@ def _derived_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> 
 def _requested_writes(arguments: ConfigureArguments, coordinator: Coordinator) -> list[writes.Write]:
     """Return the Kubernetes API writes that the operator has asked for directly: labels, taints and deletions."""
     planned = [labels.node_write(name, change) for name, change in arguments.nodes.items()]
+    for name, pool in node_pools.wanted_pools(arguments, coordinator).items():
+        planned.append(labels.node_write(name, node_pools.node_change(coordinator.records.require_host(name), pool)))
     planned += deletions(coordinator, arguments.fields)
     if "control_plane_workloads" in arguments.fields:
         planned += taint_writes(coordinator, arguments.fields)
@@ -348,16 +375,17 @@ def _with_rollout_fields_only(arguments: ConfigureArguments) -> ConfigureArgumen
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
     """Record the restart requests, and the fields that need no rollout. Fails if a file has not been uploaded."""
     cluster = coordinator.records.require_cluster().cluster
-    stored_files.require(coordinator, with_fields(cluster, arguments.fields))
+    stored_files.require(coordinator, node_pools.with_new_pools(arguments, with_fields(cluster, arguments.fields)))
     restart.request_restart(coordinator, *arguments.components)
     immediate_fields = _fields_that_change(arguments, "at-once")
     if immediate_fields:
         coordinator.publisher.update_cluster(cluster=with_fields(cluster, immediate_fields))
+    node_pools.record_added_pools(arguments, coordinator)
 
 
 def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Return the warnings about the rollout, if the change needs one."""
-    if arguments.components or arguments.kubelets or _fields_that_change(arguments, "rollout"):
+    if arguments.components or arguments.kubelets or arguments.host_pools or _fields_that_change(arguments, "rollout"):
         return rollout.warnings(arguments, coordinator)
     return ()
 
@@ -384,9 +412,9 @@ async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) 
     if retention < old.etcd_snapshots.retention:
         losses.append(Loss("data", f"etcd snapshots expire, except for the newest {retention} of each series"))
 
-    evicting_nodes = []
+    evicting_nodes = node_pools.evicting_hosts(arguments, coordinator)
     for name, change in arguments.nodes.items():
-        if any(taint.effect == "NoExecute" for taint in change.taints):
+        if name not in evicting_nodes and any(taint.effect == "NoExecute" for taint in change.taints):
             evicting_nodes.append(name)
     if evicting_nodes:
         losses.append(Loss("service", f"a NoExecute taint deletes pods at once on {format_names(evicting_nodes)}"))
@@ -396,7 +424,10 @@ async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) 
 def title(arguments: ConfigureArguments) -> str:
     """Return the title of the operation, which names the components, fields and hosts that change."""
     yaml_keys = [field.encode_name for field in msgspec.structs.fields(Cluster) if field.name in arguments.fields]
+    if arguments.node_pools is not None:
+        yaml_keys.append("nodePools")
     names = [*arguments.components, *arguments.run_modes, *yaml_keys, *arguments.nodes, *arguments.kubelets]
+    names += arguments.host_pools
     unique_names = list(dict.fromkeys(names))
     if not unique_names:
         return "Reconfigure the API servers"

@@ -9,6 +9,7 @@ from kubefort.config.node_settings import change_errors, host_errors
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.kubelet import for_host
+from kubefort.kubeadm.node_pools import with_pool
 from kubefort.model.operations.operation import ConfigureArguments, LabelArguments
 from kubefort.model.settings.cluster import Cluster, HostKubelet
 from kubefort.model.settings.removed_flags import unknown
@@ -18,6 +19,7 @@ from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, 
 from kubefort_coordinator.core.checks import bgp_peers, runtimes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.nodes import labels
+from kubefort_coordinator.features.reconfigure import node_pools
 from kubefort_coordinator.features.reconfigure.effects import (
     requested,
 )
@@ -32,6 +34,7 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
     for name, change in arguments.nodes.items():
         labels.check(LabelArguments(name, change), coordinator)
     rollout.check(arguments, coordinator)
+    node_pools.check(arguments, coordinator)
 
     new = requested(arguments, old)
     if version:
@@ -52,7 +55,9 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
         raise InvalidInput(
             f"{new.kubernetes_version} does not support {', '.join(unsupported)}", "remove it from cluster.yaml"
         )
-    only_changed_components = msgspec.structs.replace(new, components=arguments.components)
+    only_changed_components = msgspec.structs.replace(
+        new, components=arguments.components, node_pools=arguments.node_pools or ()
+    )
     require_known_flags(only_changed_components, coordinator.bundles)
     _require_accepted_config_files(coordinator, old, new)
 
@@ -70,11 +75,13 @@ def _errors_of_first_invalid_host(
     """Return the errors of the first host that cannot go from the settings `old` to `new`, or [] if all can."""
     for host in coordinator.hosts.members():
         new_kubelet = arguments.kubelets.get(host.name, host.kubelet)
+        inherited = with_pool(new, new.node_pool(arguments.host_pools.get(host.name, host.pool_name)))
         errors: list[str] = []
         if new_kubelet != HostKubelet():
-            errors = host_errors(new, host.role, new_kubelet)
+            errors = host_errors(inherited, host.role, new_kubelet)
         if not errors:
-            errors = list(change_errors(for_host(old, host.kubelet), for_host(new, new_kubelet), host.address))
+            running = for_host(with_pool(old, host.pool), host.kubelet)
+            errors = list(change_errors(running, for_host(inherited, new_kubelet), host.address))
         if errors:
             return [f"{host.name}: {error}" for error in errors]
     return []
@@ -93,5 +100,7 @@ def _require_accepted_config_files(coordinator: Coordinator, old: Cluster, new: 
         components[file_probe.SCHEDULER] = new.component(file_probe.SCHEDULER)
     kube_proxy = new.kube_proxy if new.kube_proxy != old.kube_proxy else {}
 
-    only_changed_files = msgspec.structs.replace(new, components=components, kubelet={}, kube_proxy=kube_proxy)
+    only_changed_files = msgspec.structs.replace(
+        new, components=components, kubelet={}, kube_proxy=kube_proxy, node_pools=()
+    )
     try_flags(only_changed_files, coordinator.bundles, new.kubernetes_version, read_stored_file)

@@ -402,7 +402,7 @@ def _eligible_nodes(
             is_connected and host.paused_until <= now and not coordinator.terms.diverged_fields(host.name)
         )
         # Nodes in the same zone and with the same BGP peers may fail together.
-        rack = " ".join((host.labels.get(_ZONE, ""), *peers.get(host.name, ())))
+        rack = " ".join((host.node_labels.get(_ZONE, ""), *peers.get(host.name, ())))
         yield EligibleNode(
             name=host.name,
             address=host.address,

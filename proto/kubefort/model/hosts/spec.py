@@ -58,6 +58,7 @@ class Node(Document, frozen=True):
         pod_cidrs: Empty if a network plugin, not Kubefort, assigns pod addresses.
         second_address: The address of the other IP family in a dual-stack cluster.
         previous_addresses: The host's former addresses, while it still has them or etcd may still know it by them.
+        registration_labels: Those of `labels` that the kubelet sets itself, so that a new Node has them at once.
     """
 
     name: str
@@ -68,6 +69,7 @@ class Node(Document, frozen=True):
     taints: tuple[Taint, ...] = ()
     second_address: str = ""
     previous_addresses: tuple[str, ...] = ()
+    registration_labels: dict[str, str] = {}
 
     def address_towards(self, network: str) -> str:
         """Return the node's address in the same IP family as `network`, or "" if it has none."""

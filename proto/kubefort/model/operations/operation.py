@@ -17,6 +17,7 @@ from kubefort.model.settings.cluster import (
     HostEntry,
     HostKubelet,
     LoadBalancer,
+    NodePool,
     RunMode,
     StoreSetting,
     Taint,
@@ -189,6 +190,8 @@ class ConfigureArguments(RolloutOptions, frozen=True):
         fields: New values, as JSON data, of the fields of Cluster that change "at-once" or in a "rollout".
         kubelets: New kubelet settings of single hosts, by host name.
         removed_sans: SANs to take out of the API server certificates.
+        node_pools: The pools that replace those of the cluster, or None if they stay.
+        host_pools: Host name → the name of its pool, or "" for none, for each host that moves or whose pool changes.
     """
 
     components: dict[str, ComponentSettings] = {}
@@ -198,6 +201,8 @@ class ConfigureArguments(RolloutOptions, frozen=True):
     fields: dict[str, object] = {}
     kubelets: dict[str, HostKubelet] = {}
     removed_sans: tuple[str, ...] = ()
+    node_pools: tuple[NodePool, ...] | None = None
+    host_pools: dict[str, str] = {}
 
 
 class LoadBalancerArguments(RolloutOptions, frozen=True):

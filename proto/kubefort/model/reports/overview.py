@@ -53,7 +53,7 @@ class HostOverview(Document, frozen=True):
         upgrading_to: The target version during an upgrade, otherwise "".
         identity: The state of the agent's client certificate. If expired or revoked, the host needs a token to rejoin.
         paused_until: The agent makes no changes until this Unix time.
-        labels: The labels set by an operator. `taints` works the same way.
+        labels: The labels set by an operator, on the host or on its pool. `taints` works the same way.
         pending_settings: Components whose settings differ from the cluster's because a rollout did not finish.
         refusal: Why an agent with this host's certificate is being rejected. `refused_hint` says how to fix it.
         contested: The evidence that two machines use this host's certificate. The host then has no status.
@@ -65,6 +65,7 @@ class HostOverview(Document, frozen=True):
         state: The STATUS column. After a health check, it also reflects the errors that the check found.
         power: Set if the host is fenced, or has a BMC and is disconnected.
         left_out: A restore went on without the host, which could form a second cluster if it starts.
+        pool: The name of the host's node pool, or "".
     """
 
     name: str
@@ -93,6 +94,7 @@ class HostOverview(Document, frozen=True):
     state: HostState = "Unknown"
     power: HostPower | None = None
     left_out: bool = False
+    pool: str = ""
 
 
 class CertificateExpiry(Document, frozen=True):

@@ -79,6 +79,8 @@ class HostEntry(Document, frozen=True):
     """Flags that override `components.kubelet.extraArgs` on this host."""
     bmc: Bmc | None = None
     """The [BMC](../tasks/power.md) that switches this host's power. `null` removes it."""
+    pool: str = ""
+    """Name of the worker's pool in `nodePools`. If empty, it is in none."""
 
     @property
     def own_kubelet(self) -> HostKubelet:
@@ -279,6 +281,27 @@ class HostFile(Document, frozen=True):
     """Components that use the file although their settings do not contain its path."""
     all_hosts: bool = False
     """Whether workers get the file even if neither the kubelet nor kube-proxy uses it."""
+
+
+class NodePool(Document, frozen=True):
+    """Workers that share settings. They override those of the cluster, and a host's own override them."""
+
+    name: str
+    """Name of the pool, and the value of its nodes' label `kubefort.io/pool`."""
+    labels: dict[str, str] = {}
+    """Node labels."""
+    taints: tuple[Taint, ...] = ()
+    """Node taints."""
+    kubelet: dict[str, object] = {}
+    """Fields that override `kubelet` in this pool."""
+    kubelet_extra_args: dict[str, FlagValue] = {}
+    """Flags that override `components.kubelet.extraArgs` in this pool."""
+    files: tuple[HostFile, ...] = ()
+    """Files that all hosts of this pool get, and no others. Each replaces the entry of `files` with the same path."""
+
+    @property
+    def own_kubelet(self) -> HostKubelet:
+        return HostKubelet(self.kubelet, self.kubelet_extra_args)
 
 
 class Registry(Document, frozen=True):
@@ -505,6 +528,13 @@ class Cluster(Document, frozen=True):
     pod_mtu: Annotated[int, Setting("rollout", public=True)] = 0
     """[MTU of pods](host-network.md#mtu) with `podNetwork: routed`, from 1280 to 65535. With 0, each host derives it
     from its routes, up to 1500."""
+    node_pools: Annotated[
+        tuple[NodePool, ...], Setting("operation", on_hosts=False, kept="their files can hold keys")
+    ] = ()
+    """[Pools of workers](../tasks/node-pools.md) with their own labels, taints, kubelet settings and files.
+
+    Example: [{name: gpu, taints: [{key: gpu, effect: NoSchedule}], kubelet: {maxPods: 30}}]
+    """
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:
@@ -545,6 +575,10 @@ class Cluster(Document, frozen=True):
     def component(self, name: str) -> ComponentSettings:
         """Return the settings of a component, or the defaults if it has none."""
         return self.components.get(name) or ComponentSettings()
+
+    def node_pool(self, name: str) -> NodePool | None:
+        """Return the pool with this name, or None if there is none."""
+        return next((pool for pool in self.node_pools if pool.name == name), None)
 
 
 SETTINGS: dict[str, Setting] = {

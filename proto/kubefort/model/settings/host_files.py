@@ -53,11 +53,15 @@ def with_sources(cluster: C, change: Callable[[str], str]) -> C:
         # An empty name means that there is no file.
         return change(source) if source else source
 
+    def changed_files(files: Iterable[HostFile]) -> tuple[HostFile, ...]:
+        return tuple(replace(file, source=changed(file.source)) for file in files)
+
     bgp = cluster.bgp
     if bgp is not None:
         peers = tuple(replace(peer, password_file=changed(peer.password_file)) for peer in bgp.peers)
         bgp = replace(bgp, peers=peers)
-    files = tuple(replace(file, source=changed(file.source)) for file in cluster.files)
+    files = changed_files(cluster.files)
+    pools = tuple(replace(pool, files=changed_files(pool.files)) for pool in cluster.node_pools)
     registries = {
         name: replace(registry, ca_file=changed(registry.ca_file), password_file=changed(registry.password_file))
         for name, registry in cluster.registries.items()
@@ -65,7 +69,7 @@ def with_sources(cluster: C, change: Callable[[str], str]) -> C:
     proxy = cluster.proxy
     if proxy is not None:
         proxy = replace(proxy, password_file=changed(proxy.password_file))
-    return replace(cluster, bgp=bgp, files=files, registries=registries, proxy=proxy)
+    return replace(cluster, bgp=bgp, files=files, registries=registries, proxy=proxy, node_pools=pools)
 
 
 def sources(cluster: Cluster) -> tuple[str, ...]:

@@ -15,7 +15,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from kubefort.model.settings.cluster import Cluster, ComponentSettings, arguments, as_flag_value, flag_values
+from kubefort.model.settings.cluster import (
+    Cluster,
+    ComponentSettings,
+    HostKubelet,
+    NodePool,
+    arguments,
+    as_flag_value,
+    flag_values,
+)
 from kubefort.model.versions import parse
 
 _LOGGING = dict.fromkeys(  # kubernetes#112120
@@ -258,7 +266,20 @@ def in_version(cluster: Cluster, version: str | None = None, gates: Gates | None
         components=components,
         kubelet=_without_removed_gates(cluster.kubelet, minor, removed_values["feature-gates"]),
         kube_proxy=_without_removed_gates(cluster.kube_proxy, minor, removed_values["feature-gates"]),
+        node_pools=tuple(pool_in_version(pool, version, gates) for pool in cluster.node_pools),
     )
+
+
+def pool_in_version(pool: NodePool, version: str, gates: Gates | None = None) -> NodePool:
+    """Return a pool without the kubelet flags and feature gates that `version` has removed."""
+    settings = in_version(kubelet_only(pool.own_kubelet, version), gates=gates)
+    flags = settings.component("kubelet").extra_args
+    return msgspec.structs.replace(pool, kubelet=settings.kubelet, kubelet_extra_args=flags)
+
+
+def kubelet_only(kubelet: HostKubelet, version: str) -> Cluster:
+    """Return a cluster that has only the kubelet settings of a host or a pool, for functions that take a cluster."""
+    return Cluster(version, kubelet=kubelet.fields, components={"kubelet": ComponentSettings(extra_args=kubelet.flags)})
 
 
 def _removed_values(gates: Gates | None) -> _RemovedValues:
@@ -295,6 +316,10 @@ def unknown(cluster: Cluster, version: str, gates: Gates | None = None) -> list[
         for gate in given_gates:
             if is_removed(gate, removed_values["feature-gates"], minor):
                 descriptions.append(f"featureGates.{gate} of {component}")
+
+    for pool in cluster.node_pools:
+        for description in unknown(kubelet_only(pool.own_kubelet, version), version, gates):
+            descriptions.append(f"{description} in the pool {pool.name}")
     return descriptions
 
 

@@ -22,6 +22,7 @@ from kubefort.model.settings.cluster import (
     ComponentSettings,
     HostEntry,
     HostKubelet,
+    NodePool,
     Role,
     RunMode,
     Taint,
@@ -36,6 +37,7 @@ from kubefort_coordinator.core.state.records.documents import (
     HealthBaseline,
     LabelsAndTaints,
     NodeUpgradeState,
+    PoolLeftovers,
     RebootState,
     Rotation,
     ServiceKeys,
@@ -139,3 +141,5 @@ class HostChanges(TypedDict, total=False):
     left_behind: bool
     power: PowerRecord
     bmc: Bmc | None
+    pool: NodePool | None
+    pool_leftovers: PoolLeftovers | None

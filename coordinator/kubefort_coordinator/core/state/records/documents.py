@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from kubefort.kubeadm import node_pools
 from kubefort.model.access import OperatorRole
 from kubefort.model.document import Document
 from kubefort.model.hosts.connectivity import Step
@@ -30,6 +31,7 @@ from kubefort.model.settings.cluster import (
     ComponentSettings,
     HostEntry,
     HostKubelet,
+    NodePool,
     Role,
     RunMode,
     Taint,
@@ -184,6 +186,13 @@ class LabelsAndTaints(Document, frozen=True):
     taints: tuple[Taint, ...] = ()
     untainted: bool = False
     removed: float = 0.0
+
+
+class PoolLeftovers(Document, frozen=True):
+    """What a Node may still have from its host's earlier pools: the keys of labels, and taints as KEY:EFFECT."""
+
+    labels: tuple[str, ...] = ()
+    taints: tuple[str, ...] = ()
 
 
 class Rotation(Document, frozen=True):
@@ -362,6 +371,9 @@ class HostRecord(Document, frozen=True):
         previous_addresses: See Node, and kubefort_coordinator.features.address_changes.host_addresses.
         awaits_peer_url: The host has taken the address of another etcd member, and etcd does not list it there yet.
         left_behind: The cluster moved to another network without the host. No route leads to it until it connects.
+        pool: The host's node pool, with the settings that this host has received. Nothing else is evidence of its pool.
+        pool_leftovers: Set from a change of `pool` until the Node has the new labels and taints.
+        labels, taints: The host's own. `node_labels` and `node_taints` include those of its pool.
     """
 
     name: str
@@ -413,6 +425,27 @@ class HostRecord(Document, frozen=True):
     left_behind: bool = False
     power: PowerRecord = PowerRecord()
     bmc: Bmc | None = None
+    pool: NodePool | None = None
+    pool_leftovers: PoolLeftovers | None = None
+
+    @property
+    def pool_name(self) -> str:
+        """Return the name of the host's pool as documents have it: "" if it is in none."""
+        return self.pool.name if self.pool else ""
+
+    @property
+    def node_labels(self) -> dict[str, str]:
+        """Return the labels that Kubefort gives the host's Node: its own, and those that follow from its pool."""
+        return node_pools.node_labels(self.pool, self.labels)
+
+    @property
+    def node_taints(self) -> tuple[Taint, ...]:
+        """Return the taints that Kubefort gives the host's Node: its own, and those of its pool."""
+        return node_pools.node_taints(self.pool, self.taints)
+
+    def is_behind_pool(self, cluster: Cluster) -> bool:
+        """Return whether the host or its Node lacks the settings that its pool has in `cluster`."""
+        return self.pool_leftovers is not None or self.pool != cluster.node_pool(self.pool_name)
 
     def identity(self, now: float) -> IdentityState:
         """Return whether the host's client certificate is valid, expired or revoked."""
@@ -439,6 +472,7 @@ class TokenRecord(Document, frozen=True):
     """A join token: its public ID and the hash of its secret. `expires` and `created` are in seconds since 1970.
 
     `host` is the only name that may enrol with the token, even if that name is in use; "" admits any unused name.
+    `pool` is the node pool that new hosts join, or "" for none.
     """
 
     id: str
@@ -451,6 +485,7 @@ class TokenRecord(Document, frozen=True):
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     created: float = 0.0
+    pool: str = ""
 
 
 class CSRRecord(Document, frozen=True):
