@@ -56,6 +56,7 @@ nav:
       - tasks/grow.md
       - tasks/racks.md
       - tasks/add-nodes.md
+      - tasks/node-pools.md
       - tasks/unattended-joins.md
       - tasks/remove-nodes.md
       - tasks/drain-and-pause.md

@@ -331,7 +331,13 @@ class Client:
     ) -> wire.CreateTokenResponse:
         """Create a join token. With `host`, only the host of that name can use it. `taints` is an encoded list."""
         request = wire.CreateTokenRequest(
-            role=role, lifetime_s=lifetime_s, uses=uses, host=host or "", labels=labels, taints=taints or b"", pool=pool
+            role=role,
+            lifetime_s=lifetime_s,
+            uses=uses,
+            host=host or "",
+            labels=labels,
+            taints=taints or b"",
+            pool=pool or "",
         )
         return await self._call(self._stub.CreateToken, request)
 

@@ -220,7 +220,7 @@ def test_invalid_duration_is_a_usage_error(kfctl: Kfctl, ttl: str) -> None:
 def test_token_list_and_delete(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     listed = kfctl("token", "list", "-o", "json")
     assert json.loads(listed.stdout) == [
-        {"id": "abcdef", "role": "worker", "host": "", "usesLeft": 2, "expires": 86400.0}
+        {"id": "abcdef", "role": "worker", "host": "", "pool": "", "usesLeft": 2, "expires": 86400.0}
     ]
     assert kfctl("token", "delete", "abcdef.0123456789abcdef").exit_code == 0
     assert fake.requests("DeleteToken")[0].id == "abcdef"

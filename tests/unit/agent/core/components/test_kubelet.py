@@ -67,6 +67,13 @@ def test_node_registers_with_its_taints(node: Node, version: str, taints: str | 
     assert flags(make_context(version, node)).get("register-with-taints") == taints
 
 
+def test_node_registers_with_the_labels_of_its_pool_and_those_in_the_operators_flag() -> None:
+    node = Node("w2", "10.30.0.22", "worker", labels={"own": "1", "card": "a"}, registration_labels={"card": "a"})
+    assert flags(make_context("v1.36.2", node))["node-labels"] == "card=a"
+    components = {"kubelet": ComponentSettings(extra_args={"node-labels": "flag=1"})}
+    assert flags(make_context("v1.36.2", node, components=components))["node-labels"] == "flag=1,card=a"
+
+
 def test_control_plane_that_runs_workloads_registers_without_a_taint() -> None:
     assert "register-with-taints" not in flags(make_context("v1.36.2", CP1, control_plane_workloads=True))
 

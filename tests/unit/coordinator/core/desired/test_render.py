@@ -22,7 +22,16 @@ from kubefort.model.hosts.spec import (
 )
 from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.power_record import PowerRecord
-from kubefort.model.settings.cluster import Cluster, ComponentSettings, HostEntry, HostKubelet, Role, Taint, VirtualIP
+from kubefort.model.settings.cluster import (
+    Cluster,
+    ComponentSettings,
+    HostEntry,
+    HostKubelet,
+    NodePool,
+    Role,
+    Taint,
+    VirtualIP,
+)
 from kubefort.model.settings.power import Bmc
 from kubefort_coordinator.core.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
 from kubefort_coordinator.core.state.records.documents import (
@@ -33,6 +42,7 @@ from kubefort_coordinator.core.state.records.documents import (
     HostRecord,
     LabelsAndTaints,
     NodeUpgradeState,
+    PoolLeftovers,
     RebootState,
     Rotation,
     ServiceKeys,
@@ -175,6 +185,8 @@ def test_upgrading_host_spec_has_old_and_new_version() -> None:
 HOST_VALUES: dict[str, Any] = {
     "previous_addresses": ("192.0.2.77",),
     "awaits_peer_url": True,
+    "pool": NodePool("gpu", labels={"card": "a"}, kubelet={"maxPods": 30}),
+    "pool_leftovers": PoolLeftovers(labels=("card",)),
     "left_behind": True,
     "accepted_data": ("token",),
     "bmc": Bmc("ipmi://bmc", "admin", "password"),

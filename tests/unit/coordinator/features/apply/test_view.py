@@ -174,6 +174,16 @@ SAMPLES: dict[str, Any] = {
             {"name": "office", "addresses": ["10.0.9.0/28"], "interface": "eth2"},
         ],
     },
+    "nodePools": [
+        {
+            "name": "gpu",
+            "labels": {"example.org/token": "a1b2c3"},
+            "taints": [{"key": "gpu", "effect": "NoSchedule"}],
+            "kubelet": {"maxPods": 30, "staticPodURLHeader": {"X-Who": [SECRET]}},
+            "kubeletExtraArgs": {"manifest-url-header": f"X-Who:{SECRET}"},
+            "files": [{"path": "/etc/a", "source": "password"}, {"path": "/etc/b", "content": SECRET}],
+        }
+    ],
     "controlPlaneWorkloads": True,
     "fencing": {"enabled": True, "maxMissing": 2},
     "bgp": {
@@ -279,7 +289,8 @@ def test_every_nested_field_has_a_sample() -> None:
         for each in value.values() if isinstance(value, dict) else value if isinstance(value, tuple) else ():
             yield from changed(each)
 
-    data = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True, **SAMPLES, "hosts": HOSTS}
+    data = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True, **SAMPLES}
+    data["hosts"] = [*HOSTS, {"name": "w2", "role": "worker", "pool": "gpu"}]
     kinds = [each.cls for _, each in fields.objects(msgspec.inspect.type_info(loader.ClusterFile))]
     declared = {(kind, each.encode_name) for kind in kinds for each in msgspec.structs.fields(kind)}
     assert declared - {*changed(msgspec.convert(data, loader.ClusterFile))} == set(), "add these to SAMPLES or HOSTS"
@@ -365,7 +376,7 @@ def test_the_references_of_another_cluster_are_refused(coordinator: Coordinator,
 COMPLETE = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
 KEPT = {
     *(KEYS[name] for name, setting in SETTINGS.items() if setting.change == "never"),
-    *("kubernetesVersion", "trustedKeys", "files", "addons"),
+    *("kubernetesVersion", "trustedKeys", "files", "addons", "nodePools"),
 }
 
 
@@ -509,7 +520,7 @@ def test_a_revert_of_any_field_happens_or_the_plan_says_why_not(coordinator: Coo
         reverted += bool(steps.operations)
     if key == "endpoint":
         assert found.endpoint != SAMPLES[key]
-    is_fixed = key in KEPT - {"trustedKeys", "files", "addons"}
+    is_fixed = key in KEPT - {"trustedKeys", "files", "addons", "nodePools"}
     assert reverted or is_fixed, "every earlier file was refused"
 
 

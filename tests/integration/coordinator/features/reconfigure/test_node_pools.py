@@ -1,0 +1,338 @@
+"""Node pools with real streams and a fake API server: who may join one, and how `kfctl apply` changes it."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import grpc
+import pytest
+from kfctl.output import status
+from kubefort.errors import InvalidInput, Refused
+from kubefort.kubeadm.documents import merged
+from kubefort.kubeadm.node_pools import POOL_LABEL
+from kubefort.model import document
+from kubefort.model.operations.operation import (
+    ApplyArguments,
+    GateSettings,
+    LabelArguments,
+    NodeArguments,
+    NodeChange,
+    OperationState,
+    ResetArguments,
+)
+from kubefort.model.reports.overview import Overview
+from kubefort.model.settings.cluster import HostEntry, HostFile, NodePool
+from kubefort.model.settings.host_files import secret_name, sources
+from kubefort.pki.identity import Identity
+from kubefort.v1 import control_pb2 as wire
+from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.core.checks import startup
+from kubefort_coordinator.core.engine.planner import Steps
+from kubefort_coordinator.core.operations import bootstrap
+from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.features.apply import planner, view
+from kubefort_coordinator.features.nodes import labels
+
+from tests.support.coordinator.faults import crashing, reporting
+from tests.support.coordinator.operators import add_operator, status_of
+from tests.support.coordinator.running import Running, arguments
+
+OK = grpc.StatusCode.OK
+DENIED = grpc.StatusCode.PERMISSION_DENIED
+IMPATIENT = GateSettings(settle_s=0.0, timeout_s=0.0)
+FIRST = HostEntry("cp-1", "control-plane")
+HOSTS = ("cp-1", "gpu-1", "gpu-2", "disk-1", "plain-1")
+
+LICENSE = {"path": "/etc/gpu/license", "source": "license"}
+GPU_TAINT = {"key": "gpu", "effect": "NoSchedule"}
+GPU = {"name": "gpu", "labels": {"card": "a"}, "taints": [GPU_TAINT], "kubelet": {"maxPods": 30}, "files": [LICENSE]}
+DISK = {"name": "disk", "labels": {"disk": "ssd"}, "files": [{"path": "/etc/disk/key", "content": "INLINE-DISK"}]}
+
+
+def plan(running: Running, settings: dict[str, Any], license: bytes = b"LICENSE-1", **options: Any) -> Steps:
+    coordinator = running.world.coordinator
+    content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
+    stored = {"license": coordinator.pki.store_file(license)}
+    return planner.plan(ApplyArguments("f", content, stored, gate=IMPATIENT, **options), coordinator)
+
+
+async def run(running: Running, kind: str, request: Any) -> OperationState:
+    return await running.end((await running.start(kind, request)).id)
+
+
+async def apply(running: Running, settings: dict[str, Any], license: bytes = b"LICENSE-1", **options: Any) -> None:
+    ((kind, request),) = plan(running, settings, license, **options).operations
+    ended = await run(running, kind, request)
+    assert (ended.status, ended.error) == ("succeeded", "")
+
+
+async def token(running: Running, pool: str = "", creator: Identity | None = None, host: str = "") -> str:
+    async with running.world.control(creator) as stub:
+        answer = await stub.CreateToken(wire.CreateTokenRequest(role="worker", pool=pool, host=host))
+    return str(answer.token)
+
+
+async def join(running: Running, name: str, pool: str = "") -> None:
+    host = running.world.host(name)
+    answer = await host.enrol(await token(running, pool))
+    host.start()
+    assert (await running.end(answer.operation_id)).status == "succeeded"
+
+
+def record(running: Running, name: str) -> HostRecord:
+    return running.world.coordinator.records.require_host(name)
+
+
+def on_node(running: Running, name: str) -> tuple[dict[str, str], list[str]]:
+    """Return the labels of a Node, and the keys of its taints."""
+    node = running.fakes.kubernetes.nodes[name]
+    return node["metadata"].get("labels", {}), [taint["key"] for taint in node["spec"].get("taints", ())]
+
+
+def max_pods(running: Running, name: str) -> object:
+    return running.world.coordinator.publisher.spec(name).cluster.kubelet.get("maxPods")
+
+
+def generations(running: Running) -> dict[str, int]:
+    return {name: running.world.coordinator.publisher.generation(name) for name in HOSTS}
+
+
+def worker(name: str, **settings: Any) -> dict[str, Any]:
+    return {"name": name, "role": "worker", **settings}
+
+
+@pytest.fixture
+async def empty(running: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
+    """A cluster of one host, whose API server merges the labels in a patch."""
+
+    async def patch_node(api: Any, name: str, patch: dict[str, Any]) -> Any:
+        if not api.is_dry:
+            api.nodes[name] = merged(api.nodes[name], patch)
+        return api.nodes[name]
+
+    monkeypatch.setattr(type(running.fakes.kubernetes), "patch_node", patch_node)
+    await running.bootstrap((FIRST,))
+    return running
+
+
+@pytest.fixture
+async def pools(empty: Running) -> Running:
+    """A cluster with HOSTS, each in the pool that its name starts with."""
+    await apply(empty, {"nodePools": [GPU, DISK]})
+    for name, pool in (("gpu-1", "gpu"), ("gpu-2", "gpu"), ("disk-1", "disk"), ("plain-1", "")):
+        await join(empty, name, pool)
+    return empty
+
+
+async def test_host_has_its_pool_in_every_spec_and_the_overview_shows_it(pools: Running) -> None:
+    for spec in pools.world.host_named("gpu-1").specs:
+        assert (spec.cluster.kubelet["maxPods"], [taint.key for taint in spec.node.taints]) == (30, ["gpu"])
+        assert spec.node.registration_labels == {"card": "a", POOL_LABEL: "gpu"}
+    assert on_node(pools, "gpu-1") == ({"card": "a", POOL_LABEL: "gpu"}, ["gpu"])
+
+    async with pools.world.control(add_operator(pools.world, "vera", "viewer")) as stub:
+        encoded = (await stub.GetOverview(wire.GetOverviewRequest())).overview
+    overview = document.decode(encoded, Overview, "the overview")
+    assert {host.name: host.pool for host in overview.hosts if host.pool} == {
+        "gpu-1": "gpu",
+        "gpu-2": "gpu",
+        "disk-1": "disk",
+    }
+    heading, *rows = [line.split() for line in status.hosts(overview).splitlines()]
+    assert (heading[-1], {row[0]: row[-1] for row in rows}["disk-1"]) == ("POOL", "disk")
+    assert b"INLINE-DISK" not in encoded
+
+
+async def test_host_gets_no_file_of_another_pool(pools: Running) -> None:
+    spec = pools.world.coordinator.publisher.spec
+    (license_source,) = sources(spec("gpu-1").cluster)
+    for name in HOSTS:
+        encoded = document.encode(spec(name))
+        assert (b"INLINE-DISK" in encoded) == (name == "disk-1")
+        assert (b"/etc/gpu" in encoded) == name.startswith("gpu")
+        async with pools.world.host_named(name).stub() as stub:
+            fetched = await status_of(stub.FetchSecret(fleet_pb2.FetchSecretRequest(name=secret_name(license_source))))
+        assert (fetched is OK) == name.startswith("gpu")
+
+
+async def test_change_of_a_pool_reaches_only_its_hosts(pools: Running) -> None:
+    before = generations(pools)
+    changed = {"nodePools": [{**GPU, "labels": {"vendor": "b"}, "taints": [], "kubelet": {"maxPods": 40}}, DISK]}
+    assert "nodePools.gpu.kubelet.maxPods: 30 -> 40" in plan(pools, changed).differences
+    await apply(pools, changed)
+    assert [name for name in HOSTS if generations(pools)[name] != before[name]] == ["gpu-1", "gpu-2"]
+    assert (max_pods(pools, "gpu-2"), on_node(pools, "gpu-2")) == (40, ({"vendor": "b", POOL_LABEL: "gpu"}, []))
+    assert plan(pools, changed).operations == ()
+
+
+async def test_changed_file_restarts_only_a_kubelet_that_uses_it_and_the_old_one_is_deleted(pools: Running) -> None:
+    await apply(pools, {"nodePools": [GPU, DISK]}, b"LICENSE-2")
+    assert record(pools, "gpu-1").restarts == {}
+    assert len(pools.world.coordinator.pki.stored_files()) == 1
+    await apply(pools, {"nodePools": [{**GPU, "files": [{**LICENSE, "components": ["kubelet"]}]}, DISK]})
+    assert list(record(pools, "gpu-1").restarts) == ["kubelet"]
+
+
+async def test_host_overrides_its_pool_which_overrides_the_cluster(pools: Running) -> None:
+    own = worker("gpu-1", kubelet={"maxPods": 20}, labels={"card": "own"})
+    await apply(pools, {"kubelet": {"maxPods": 50}, "hosts": [own]})
+    assert [max_pods(pools, name) for name in ("gpu-1", "gpu-2", "plain-1")] == [20, 30, 50]
+    assert on_node(pools, "gpu-1")[0]["card"] == "own"
+    await run(pools, "label", LabelArguments("gpu-1", NodeChange(labels={"card": None})))
+    assert on_node(pools, "gpu-1")[0]["card"] == "a"
+    for change in (NodeChange(labels={"card": None}), NodeChange(untaint=("gpu",))):
+        with pytest.raises(Refused):
+            labels.check(LabelArguments("gpu-1", change), pools.world.coordinator)
+
+
+async def test_moved_host_loses_what_its_pool_gave_it_and_keeps_its_own(pools: Running) -> None:
+    await apply(pools, {"hosts": [worker("gpu-2", labels={"card": "own"}, taints=[GPU_TAINT])]})
+    await apply(pools, {"hosts": [worker("gpu-1", pool="disk"), worker("gpu-2", pool="")]})
+    assert on_node(pools, "gpu-1") == ({"disk": "ssd", POOL_LABEL: "disk"}, [])
+    assert on_node(pools, "gpu-2") == ({"card": "own"}, ["gpu"])
+    spec = pools.world.coordinator.publisher.spec
+    assert [file.path for file in spec("gpu-1").cluster.files] == ["/etc/disk/key"]
+    assert (spec("gpu-2").cluster.files, max_pods(pools, "gpu-2")) == ((), None)
+
+
+async def test_unknown_pool_and_removal_of_a_pool_in_use_are_refused(pools: Running) -> None:
+    with pytest.raises(InvalidInput):
+        plan(pools, {"hosts": [worker("plain-1", pool="cpu")]})
+    assert await status_of(token(pools, "cpu")) is grpc.StatusCode.INVALID_ARGUMENT
+    with pytest.raises(Refused):
+        plan(pools, {"nodePools": [GPU]})
+    removal = {"nodePools": [GPU], "hosts": [worker("disk-1", pool="")]}
+    with pytest.raises(Refused):
+        plan(pools, removal, skipped=("disk-1",))
+    unused = await token(pools, "disk")
+    with pytest.raises(Refused):
+        plan(pools, removal)
+    pools.world.coordinator.records.delete_token(unused[:6])
+    await apply(pools, removal)
+    assert pools.world.coordinator.records.require_cluster().cluster.node_pool("disk") is None
+
+
+async def test_view_changes_nothing_and_omissions_follow_the_usual_rules(pools: Running) -> None:
+    viewed = json.loads(json.dumps(view.of_cluster(pools.world.coordinator)))
+    assert "INLINE-DISK" not in json.dumps(viewed)
+    assert plan(pools, viewed).operations == ()
+    assert plan(pools, {"hosts": [worker("gpu-1")]}).operations == ()
+
+    del viewed["nodePools"]
+    without_pools = plan(pools, viewed)
+    assert (without_pools.operations, [line.partition(":")[0] for line in without_pools.kept]) == ((), ["nodePools"])
+    del next(host for host in viewed["hosts"] if host["name"] == "gpu-1")["pool"]
+    assert plan(pools, viewed).removals == ("hosts.gpu-1.pool",)
+    changed_content = {**DISK, "files": [{"path": "/etc/disk/key", "content": "INLINE-NEW"}]}
+    assert "INLINE" not in "".join(plan(pools, {"nodePools": [GPU, changed_content]}).differences)
+
+
+async def test_skipped_host_keeps_its_pool_and_its_file_until_the_next_apply(pools: Running) -> None:
+    changed = {"nodePools": [{**GPU, "kubelet": {"maxPods": 40}}, DISK]}
+    await apply(pools, changed, b"LICENSE-2", skipped=("gpu-2",))
+    assert (max_pods(pools, "gpu-1"), max_pods(pools, "gpu-2")) == (40, 30)
+    assert len(pools.world.coordinator.pki.stored_files()) == 2
+    await apply(pools, {})
+    assert (max_pods(pools, "gpu-2"), plan(pools, {}).operations) == (40, ())
+
+
+async def test_failed_host_is_reverted_and_a_host_that_joins_meanwhile_is_included(
+    pools: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(startup, "CRASH_LOOP_S", 0.0)
+    failing = pools.world.host_named("gpu-1")
+    healthy = failing.fault
+    failing.fault = crashing("kubelet", lambda spec: spec.cluster.kubelet["maxPods"] == 40)
+    changed = {"nodePools": [{**GPU, "labels": {}, "kubelet": {"maxPods": 40}}, DISK]}
+    async with reporting(pools.world):
+        paused = await run(pools, *plan(pools, changed).operations[0])
+        assert (paused.status, max_pods(pools, "gpu-1"), on_node(pools, "gpu-1")[0]["card"]) == ("paused", 30, "a")
+        await join(pools, "gpu-3", "gpu")
+        failing.fault = healthy
+        async with pools.world.control() as stub:
+            await stub.ResumeOperation(wire.ResumeOperationRequest(id=paused.id))
+        assert (await pools.end(paused.id)).status == "succeeded"
+    for name in ("gpu-1", "gpu-2", "gpu-3"):
+        assert (max_pods(pools, name), on_node(pools, name)[0]) == (40, {POOL_LABEL: "gpu"})
+
+
+async def test_host_that_has_only_enrolled_gets_the_new_settings(empty: Running) -> None:
+    await apply(empty, {"nodePools": [GPU]})
+    answer = await empty.world.host("gpu-1").enrol(await token(empty, "gpu"))
+    async with empty.world.control() as stub:
+        await stub.AbortOperation(wire.AbortOperationRequest(id=answer.operation_id))
+    await empty.end(answer.operation_id)
+    await apply(empty, {"nodePools": [{**GPU, "kubelet": {"maxPods": 40}}]})
+    assert max_pods(empty, "gpu-1") == 40
+
+
+async def test_name_in_the_bootstrap_selects_no_pool(running: Running) -> None:
+    secret = NodePool("gpu", files=(HostFile("/etc/gpu/license", content="x"),))
+    entries = (FIRST, HostEntry("gpu-1", "worker", pool="gpu"), HostEntry("plain-1", "worker"))
+    await running.start("bootstrap", arguments(entries, node_pools=(secret, NodePool("disk"))))
+    host = running.world.host("gpu-1")
+    for pool in ("", "disk"):
+        assert await status_of(host.enrol(await token(running, pool))) is DENIED
+    assert await status_of(running.world.host("plain-1").enrol(await token(running, "gpu"))) is DENIED
+    await host.enrol(await token(running, "gpu"))
+    assert record(running, "gpu-1").pool == secret
+
+    # Nor does a name that the operator lists only after a host has taken it.
+    await running.world.host("gpu-2").enrol(await token(running))
+    coordinator = running.world.coordinator
+    bootstrap.check(arguments((*entries, HostEntry("gpu-2", "worker")), node_pools=(secret,)), coordinator)
+    in_pool = arguments((*entries, HostEntry("gpu-2", "worker", pool="gpu")), node_pools=(secret,))
+    with pytest.raises(Refused):
+        bootstrap.check(in_pool, coordinator)
+
+
+async def test_name_of_a_removed_host_selects_no_pool_and_a_readmitted_host_keeps_its_own(pools: Running) -> None:
+    assert (await run(pools, "reset", ResetArguments("gpu-1"))).status == "succeeded"
+    await pools.world.host("gpu-1").enrol(await token(pools))
+    assert (record(pools, "gpu-1").pool, record(pools, "gpu-1").node_labels) == (None, {})
+
+    host = pools.world.host_named("gpu-2")
+    assert await status_of(host.enrol(await token(pools, "disk", host="gpu-2"))) is DENIED
+    await host.enrol(await token(pools, host="gpu-2"))
+    assert record(pools, "gpu-2").pool_name == "gpu"
+
+
+async def test_pool_with_files_needs_an_admins_token(empty: Running) -> None:
+    operator = add_operator(empty.world, "otto", "operator")
+    privileged = [
+        GPU,
+        {"name": "trusted", "labels": {"node-restriction.kubernetes.io/vault": ""}},
+        {"name": "names-file", "kubelet": {"resolvConf": "/etc/private/resolv.conf"}},
+        {"name": "header", "kubelet": {"staticPodURLHeader": {"Authorization": ["Bearer abc"]}}},
+    ]
+    files = [{"path": "/etc/private/resolv.conf", "content": ""}]
+    await apply(empty, {"files": files, "nodePools": [*privileged, {"name": "disk"}]})
+    for pool in privileged:
+        assert await status_of(token(empty, str(pool["name"]), operator)) is DENIED
+    await empty.world.host("disk-1").enrol(await token(empty, "disk", operator))
+    assert record(empty, "disk-1").pool_name == "disk"
+
+
+async def test_operators_token_ends_when_its_pool_starts_to_get_files(empty: Running) -> None:
+    await apply(empty, {"nodePools": [{"name": "disk"}]})
+    await join(empty, "disk-1", "disk")
+    early_token = await token(empty, "disk", add_operator(empty.world, "otto", "operator"))
+    await empty.world.host_named("disk-1").stop()  # this holds up the rollout
+    rollout = await empty.start(*plan(empty, {"nodePools": [DISK]}).operations[0])
+    assert await status_of(empty.world.host("disk-2").enrol(early_token)) is DENIED
+    empty.world.host_named("disk-1").start()
+    assert (await empty.end(rollout.id)).status == "succeeded"
+    assert await status_of(empty.world.host("disk-3").enrol(early_token)) is DENIED
+
+
+async def test_operator_cannot_move_a_host_or_set_the_label_of_a_pool(pools: Running) -> None:
+    await apply(pools, {"nodePools": [GPU, {**DISK, "labels": {"node-restriction.kubernetes.io/vault": ""}}]})
+    ((_, move),) = plan(pools, {"hosts": [worker("plain-1", pool="gpu")]}).operations
+    relabel = LabelArguments("plain-1", NodeChange(labels={POOL_LABEL: "gpu"}))
+    async with pools.world.control(add_operator(pools.world, "otto", "operator")) as stub:
+        for kind, request in (("configure", move), ("label", relabel), ("cordon", NodeArguments("disk-1"))):
+            call = stub.StartOperation(wire.StartOperationRequest(kind=kind, arguments=document.encode(request)))
+            assert await status_of(call) is (grpc.StatusCode.INVALID_ARGUMENT if kind == "label" else DENIED)
+        labelled = wire.CreateTokenRequest(role="worker", labels={POOL_LABEL: "gpu"})
+        assert await status_of(stub.CreateToken(labelled)) is grpc.StatusCode.INVALID_ARGUMENT
