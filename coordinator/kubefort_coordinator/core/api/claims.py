@@ -77,11 +77,11 @@ def check_pool(record: ClusterRecord, token: TokenRecord, name: str, records: Re
     """
     entry = record.entry(name)
     if entry is not None and not record.bootstrapped and entry.pool != token.pool:
-        flag = f" --pool {entry.pool}" if entry.pool else ""
+        flag = f"--pool {entry.pool}" if entry.pool else f"--role {entry.role}"
         raise Refused(
             f"{name} is in {_describe_pool(entry.pool)} in cluster.yaml, "
             f"but this token is for {_describe_pool(token.pool)}",
-            f"run `kfctl token create --role {entry.role}{flag}`, then run the command that it prints",
+            f"run `kfctl token create` with {flag}, then run the command that it prints",
         )
     if not token.pool:
         return
