@@ -300,7 +300,7 @@ async def test_name_of_a_removed_host_selects_no_pool_and_a_readmitted_host_keep
 
 async def test_pool_with_files_needs_an_admins_token(empty: Running) -> None:
     operator = add_operator(empty.world, "otto", "operator")
-    privileged = [
+    privileged: list[dict[str, Any]] = [
         GPU,
         {"name": "trusted", "labels": {"node-restriction.kubernetes.io/vault": ""}},
         {"name": "names-file", "kubelet": {"resolvConf": "/etc/private/resolv.conf"}},
@@ -309,7 +309,7 @@ async def test_pool_with_files_needs_an_admins_token(empty: Running) -> None:
     files = [{"path": "/etc/private/resolv.conf", "content": ""}]
     await apply(empty, {"files": files, "nodePools": [*privileged, {"name": "disk"}]})
     for pool in privileged:
-        assert await status_of(token(empty, str(pool["name"]), operator)) is DENIED
+        assert await status_of(token(empty, pool["name"], operator)) is DENIED
     await empty.world.host("disk-1").enrol(await token(empty, "disk", operator))
     assert record(empty, "disk-1").pool_name == "disk"
 
