@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import stat
+import sys
 import tarfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -33,7 +34,7 @@ from kubefort.model.versions import Version, parse, rules
 from kubefort.system import files, untrusted_files
 from kubefort.system.process import run
 
-from kfctl.bundle import addons
+from kfctl.bundle import addons, kubeadm_source
 from kfctl.bundle.download import download, text
 from kfctl.bundle.registry import HUB, Reference, RegistryClient
 from kfctl.bundle.verify import verify
@@ -117,9 +118,15 @@ class _BaseBundle(NamedTuple):
 def own_architecture() -> Architecture:
     """Return this machine's architecture. Raises InvalidInput if Kubefort does not support it."""
     machine = os.uname().machine
+    if machine == "arm64":  # macOS's name for aarch64
+        return "arm64"
     if machine not in ARCHITECTURES:
         raise InvalidInput(f"this machine is {machine}; expected {' or '.join(ARCHITECTURES)}")
     return ARCHITECTURES[machine]
+
+
+def _is_linux() -> bool:
+    return sys.platform == "linux"
 
 
 def create(contents: BundleContents, directory: Path, sources: Sources, note: Callable[[str], None]) -> Manifest:
@@ -165,7 +172,7 @@ def _download_core(
 
     If `wanted_etcd` is None, the version of etcd is the one that kubeadm names.
     """
-    kubeadm_images = [Reference.parse(line) for line in images(bundle.native_kubeadm(version), version)]
+    kubeadm_images = [Reference.parse(line) for line in bundle.kubeadm_images(version)]
     if wanted_etcd:
         kubeadm_images = _with_etcd_version(kubeadm_images, wanted_etcd)
     etcd_tags = [image.version for image in kubeadm_images if image.name == "etcd"]
@@ -384,6 +391,17 @@ class _Bundle:
     architecture: Architecture
     note: Callable[[str], None]
 
+    @property
+    def runs_here(self) -> bool:
+        """Whether this machine can run the bundle's binaries."""
+        return _is_linux() and self.architecture == own_architecture()
+
+    def kubeadm_images(self, version: Version) -> list[str]:
+        """Return the references of the images that kubeadm uses for `version`."""
+        if _is_linux():
+            return images(self.native_kubeadm(version), version)
+        return kubeadm_source.images(self.sources.github, REGISTRY, version)
+
     def native_kubeadm(self, version: Version) -> Path:
         """Download a kubeadm that runs on this machine. It lists the same images on every architecture."""
         architecture = own_architecture()
@@ -394,10 +412,10 @@ class _Bundle:
     def native_helm(self, version: str, artifacts: Sequence[BundleArtifact]) -> Path:
         """Return a helm that runs on this machine: the bundle's, or else a download."""
         bundled_helm = _find_helm(artifacts)
-        if bundled_helm is not None and self.architecture == own_architecture():
+        if bundled_helm is not None and self.runs_here:
             return self.directory / bundled_helm.file
         native_bundle = _Bundle(self.directory / WORK, self.sources, own_architecture(), self.note)
-        (helm,) = native_bundle.helm(version)
+        (helm,) = native_bundle.helm(version, system=sys.platform)
         return native_bundle.directory / helm.file
 
     def copy(self, base: Path, original: BundleArtifact, copy: BundleArtifact) -> BundleArtifact:
@@ -416,8 +434,8 @@ class _Bundle:
     def kubernetes(self, version: Version) -> Iterator[BundleArtifact]:
         for name in KUBERNETES:
             path = self.directory / "bin" / name
-            # `native_kubeadm` has already put kubeadm there if the bundle is for this machine's architecture.
-            is_downloaded = name == "kubeadm" and self.architecture == own_architecture()
+            # `native_kubeadm` has already put kubeadm there if this machine can run it.
+            is_downloaded = name == "kubeadm" and self.runs_here
             if not is_downloaded:
                 url = f"{self.sources.binaries}/release/{version}/bin/linux/{self.architecture}/{name}"
                 self._download_file(url, f"{url}.sha256", path)
@@ -438,8 +456,8 @@ class _Bundle:
         url = f"{release_url}/etcd-v{version}-linux-{self.architecture}.tar.gz"
         return self._unpack(url, f"{release_url}/SHA256SUMS", "binary", names)
 
-    def helm(self, version: str) -> Iterator[BundleArtifact]:
-        url = f"{self.sources.helm}/helm-v{version}-linux-{self.architecture}.tar.gz"
+    def helm(self, version: str, system: str = "linux") -> Iterator[BundleArtifact]:
+        url = f"{self.sources.helm}/helm-v{version}-{system}-{self.architecture}.tar.gz"
         return self._unpack(url, f"{url}.sha256sum", "binary", (HELM,), version)
 
     def containerd(self, version: str, runc: str) -> Iterator[BundleArtifact]:

@@ -63,7 +63,7 @@ def verify_directory(directory: Path, keys: Sequence[str] = ()) -> Verified:
             f"{directory} has neither {MANIFEST} nor {SUMS}",
             "specify a directory from `kfctl bundle create`, or one with the packages of a Kubefort release",
         )
-    release = read_release(directory, keys)
+    release = read_release(directory, keys, with_wheel=True)
     for package in release.packages:
         release.verify_package(package)
     return Verified("release", release.version, len(release.packages), release.signer)

@@ -6,11 +6,14 @@ A context is a named configuration, ~/.config/kubefort/NAME.json. The first rule
 2. The variable KUBEFORT_CONTEXT or KUBEFORT_CONFIG.
 3. For root on a host of a cluster, and for a command that changes the local host, /etc/kubefort/kfctl.json.
 4. The only context. With several, kfctl does not guess.
+
+A standalone kfctl, which is that of the wheel, treats every cluster as remote, and refuses to act on the local host.
 """
 
 from __future__ import annotations
 
 import contextlib
+import importlib.util
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -34,6 +37,17 @@ WITHOUT_CLUSTER = frozenset(
 """The commands that use no configuration."""
 ON_THIS_HOST = frozenset({"adopt", "backup", "coordinator take-over", "init", "join", "reset"})
 """The commands that always act on the local host, and so never use a context."""
+WHERE_TO_RUN = {
+    "adopt": "a control-plane host of the kubeadm cluster",
+    "backup": "a host that runs a coordinator",
+    "coordinator take-over": "the control-plane host that `kfctl doctor` names",
+    "init": "the first control-plane host",
+    "join": "the host that is to join",
+    "reset": "the host that you want to clean up",
+    "restore BACKUP": "a surviving control-plane host or, if there is none, on a new host",
+    "support-bundle --local": "each host that you want to examine",
+}
+"""Each command of ON_THIS_HOST, and each other one that its arguments make local → the host to run it on."""
 FOR_NEW_ACCESS = frozenset({"operator accept", "operator request"})
 """The commands that create a configuration."""
 
@@ -110,6 +124,11 @@ def is_remote() -> bool:
     return chosen is not None and chosen.is_remote
 
 
+def is_standalone() -> bool:
+    """Return whether this kfctl was installed from the wheel, which has neither the agent nor the coordinator."""
+    return importlib.util.find_spec("kubefort_agent") is None
+
+
 def directory() -> Path:
     """Return the directory of the contexts. As the XDG specification says, a relative XDG_CONFIG_HOME is ignored."""
     base = os.environ.get("XDG_CONFIG_HOME", "")
@@ -139,7 +158,9 @@ def choose(flags: ConfigFlags, command: str, parameters: Mapping[str, object]) -
 
 
 def require_local(command: str) -> None:
-    """Raise Refused if the running command is for a remote cluster, because `command` acts on the local host."""
+    """Raise Refused for a remote cluster or a standalone kfctl, because `command` acts on the local host."""
+    if is_standalone():
+        raise _standalone_refusal(command)
     chosen = current()
     if chosen is not None and chosen.is_remote:
         raise _local_command_refusal(command, chosen.label)
@@ -153,7 +174,7 @@ def _for_cluster(flags: ConfigFlags) -> ChosenConfig:
     if name is not None and name not in known:
         raise _unknown_context(name, known)
 
-    is_remote_cluster = name is not None or _is_for_another_cluster_than_this_host(path)
+    is_remote_cluster = name is not None or is_standalone() or _is_for_another_cluster_than_this_host(path)
     reachable = {path, *map(_path_of, known)}
     variables = _variables()
     if variables.file is not None:
@@ -164,7 +185,9 @@ def _for_cluster(flags: ConfigFlags) -> ChosenConfig:
 
 
 def _for_this_host(flags: ConfigFlags, command: str) -> ChosenConfig:
-    """Choose for a command that acts on the local host. Raises Refused if the operator has chosen a context."""
+    """Choose for a command that acts on the local host. Raises Refused for a context or a standalone kfctl."""
+    if is_standalone():
+        raise _standalone_refusal(command)
     path = _requested_path(flags) or paths.OPERATOR_CONFIG
     name = _context_of(path)
     if name is not None:
@@ -176,8 +199,21 @@ def _local_command_refusal(command: str, cluster: str) -> Refused:
     """Return the error for a command that acts on the local host although the operator means a remote cluster."""
     return Refused(
         f"cannot run `kfctl {command}` on this machine for the cluster {cluster}: it acts on the local host",
-        f"run it as root on a host of that cluster, without --context or {CONTEXT_VARIABLE}",
+        f"run it as root on {_place_for(command)}, without --context or {CONTEXT_VARIABLE}",
     )
+
+
+def _standalone_refusal(command: str) -> Refused:
+    return Refused(
+        f"cannot run `kfctl {command}` on this machine: it acts on the local host, and this kfctl was installed "
+        "without the agent and the coordinator",
+        f"run it as root on {_place_for(command)}, with the kfctl of the package kubefort",
+    )
+
+
+def _place_for(command: str) -> str:
+    # The other commands act on the local host only to repair the control plane.
+    return WHERE_TO_RUN.get(command, "a control-plane host")
 
 
 def _for_new_access(flags: ConfigFlags) -> ChosenConfig:

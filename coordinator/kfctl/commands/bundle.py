@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from kfctl.cli import contexts
 from kfctl.cli.options import Output, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
 
@@ -129,7 +130,8 @@ def list_bundles(config: Path, output: Output) -> None:
 @click.option(
     "--architecture",
     type=click.Choice(["amd64", "arm64"]),
-    help="CPU architecture of the cluster's hosts. Defaults to that of this machine.",
+    help="CPU architecture of the cluster's hosts. Defaults to that of --base, or else of this machine. "
+    "A kfctl from the wheel needs one of the two flags.",
 )
 @click.option(
     "--image",
@@ -195,6 +197,9 @@ def create(
     from kfctl.bundle.patches import Patches
     from kfctl.output.formatting import print_result
 
+    # A laptop's architecture says nothing about that of the hosts.
+    if architecture is None and base is None and contexts.is_standalone():
+        raise click.UsageError("pass --architecture with the CPU architecture of the cluster's hosts")
     note = functools.partial(click.echo, err=True)
     config = ClusterConfigFile.load(cluster_file, api_versions) if cluster_file else None
     base_manifest = read_manifest(base) if base else None

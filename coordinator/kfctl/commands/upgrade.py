@@ -162,7 +162,7 @@ def apply(
     without internet access, that is the patch of the newest bundle.
 
     If the coordinator has no bundle for VERSION, pass --bundle, or run the command as root on a control-plane host,
-    which downloads the bundle.
+    which downloads the bundle. From a laptop, kfctl downloads it to ~/.cache/kubefort, and uploads it.
 
     The coordinator runs the preflight checks and saves an etcd snapshot. It then drains and upgrades the control-plane
     hosts one at a time, followed by the workers. The cluster must pass health checks before the next host starts.

@@ -7,6 +7,7 @@ import hashlib
 import ipaddress
 import os
 import shutil
+import socket
 import stat
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
@@ -60,7 +61,8 @@ async def readable(
         yield directory
         return
     # A repeated command uses the same path, and so continues the same operation.
-    upload_id = hashlib.sha256(os.fsencode(f"{this_host.hostname()}{directory}")).hexdigest()[:16]
+    # This is not the node name, because a laptop's name need not be a valid one.
+    upload_id = hashlib.sha256(os.fsencode(f"{socket.gethostname()}{directory}")).hexdigest()[:16]
     keep_upload = False
     try:
         await _delete_upload(client, upload_id)  # what an earlier command left
@@ -110,7 +112,7 @@ async def _upload_file(client: Client, upload_id: str, directory: Path, name: st
 
 
 def discard(directory: Path) -> None:
-    """Remove a directory in paths.INCOMING, and paths.INCOMING with its last entry."""
+    """Remove a downloaded directory, and paths.INCOMING if that is then empty."""
     shutil.rmtree(directory, ignore_errors=True)
     with contextlib.suppress(OSError):
         paths.INCOMING.rmdir()

@@ -39,10 +39,14 @@ def require_root(command: str) -> None:
 
 
 @contextlib.contextmanager
-def exclusive_lock(command: str, hint: str) -> Iterator[None]:
-    """Allow only one `kfctl COMMAND` at a time on this host. Raises Refused with `hint` if another one is running."""
-    paths.RUN.mkdir(parents=True, exist_ok=True)
-    with (paths.RUN / f"{command}.lock").open("w") as lock:
+def exclusive_lock(command: str, hint: str, directory: Path | None = None) -> Iterator[None]:
+    """Allow only one `kfctl COMMAND` at a time on this host. Raises Refused with `hint` if another one is running.
+
+    The lock file is in `directory`. The default is paths.RUN, which needs root.
+    """
+    directory = directory or paths.RUN
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / f"{command}.lock").open("w") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:

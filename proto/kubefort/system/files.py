@@ -9,6 +9,7 @@ import json
 import os
 import re
 import stat
+import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,8 @@ that waits for a second is replaced, which fails the requests in progress."""
 
 def selinux_label(path: Path) -> bytes | None:
     """Return the SELinux label of a file, or None if the file is missing or has no label."""
+    if sys.platform != "linux":  # kfctl also runs on macOS
+        return None
     try:
         return os.getxattr(path, SELINUX)
     except OSError:
@@ -92,7 +95,8 @@ def write(path: Path, content: bytes | str, mode: int = 0o644, owner: tuple[int,
             os.fchmod(file.fileno(), mode)
             if owner is not None:
                 os.fchown(file.fileno(), *owner)
-            if label := selinux_label(path):
+            label = selinux_label(path)
+            if label and sys.platform == "linux":
                 with contextlib.suppress(OSError):  # some file systems have one fixed label
                     os.setxattr(file.fileno(), SELINUX, label)
             file.write(data)

@@ -13,6 +13,8 @@ from kubefort.errors import InvalidInput
 from kubefort.system import files
 
 CHUNK = 256 << 10
+# O_PATH needs no permission to list a directory, but macOS lacks it.
+_OPEN_DIRECTORY = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY
 
 
 def open_regular(directory: Path, name: str) -> BinaryIO:
@@ -25,12 +27,12 @@ def open_regular(directory: Path, name: str) -> BinaryIO:
     if "\0" in f"{directory}{name}" or has_invalid_part:
         raise OSError(errno.EINVAL, "invalid path", str(directory / name))
     *subdirectories, file_name = parts
-    parent_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY)
+    parent_fd = os.open(directory, _OPEN_DIRECTORY)
     try:
         # Descend one directory at a time, because O_NOFOLLOW applies only to the last part of a path.
         for subdirectory in subdirectories:
             outer_fd = parent_fd
-            parent_fd = os.open(subdirectory, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=outer_fd)
+            parent_fd = os.open(subdirectory, _OPEN_DIRECTORY | os.O_NOFOLLOW, dir_fd=outer_fd)
             os.close(outer_fd)
         # Opening a device can have side effects, so check first. The second check catches a file that was swapped.
         if stat.S_ISREG(os.lstat(file_name, dir_fd=parent_fd).st_mode):

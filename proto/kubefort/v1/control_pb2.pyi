@@ -1390,13 +1390,21 @@ class Bundle(_message.Message):
     ARTIFACTS_FIELD_NUMBER: _builtins.int
     SIZE_FIELD_NUMBER: _builtins.int
     KEPT_FOR_FIELD_NUMBER: _builtins.int
+    ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    ADDONS_FIELD_NUMBER: _builtins.int
     kubernetes_version: _builtins.str
     etcd_version: _builtins.str
     artifacts: _builtins.int
     size: _builtins.int
+    architecture: _builtins.str
+    """"amd64" or "arm64"."""
     @_builtins.property
     def kept_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why the coordinator keeps the bundle, such as "running" or "rollback". Empty if it is about to be deleted."""
+
+    @_builtins.property
+    def addons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The add-ons for which the bundle has charts or images."""
 
     def __init__(
         self,
@@ -1406,10 +1414,12 @@ class Bundle(_message.Message):
         artifacts: _builtins.int = ...,
         size: _builtins.int = ...,
         kept_for: _abc.Iterable[_builtins.str] | None = ...,
+        architecture: _builtins.str = ...,
+        addons: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["artifacts", b"artifacts", "etcd_version", b"etcd_version", "kept_for", b"kept_for", "kubernetes_version", b"kubernetes_version", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addons", b"addons", "architecture", b"architecture", "artifacts", b"artifacts", "etcd_version", b"etcd_version", "kept_for", b"kept_for", "kubernetes_version", b"kubernetes_version", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.timeout(3600)
 PUBLISHED = {
     *(f"kubefort_{__version__}_{name}.{kind}" for name in ("amd64", "arm64") for kind in ("deb", "cdx.json")),
     *(f"kubefort-{__version__}-1.{name}.rpm" for name in ("x86_64", "aarch64")),
+    f"kfctl-{__version__}-py3-none-any.whl",
 }
 
 
@@ -42,7 +43,7 @@ def checksums(clone: Path) -> dict[str, str]:
     return {name: files.sha256(clone / "dist" / name) for name in PUBLISHED}
 
 
-def test_the_signature_covers_every_package_and_sbom(first: Path, tmp_path: Path) -> None:
+def test_the_signature_covers_every_published_file(first: Path, tmp_path: Path) -> None:
     listed = first / "dist/SHA256SUMS"
     assert {name: digest for digest, name in map(str.split, listed.read_text().splitlines())} == checksums(first)
     run("gpg", "--homedir", tmp_path, "--output", tmp_path / "key.gpg", "--dearmor", first / "build/repo/kubefort.asc")

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from kubefort.config.host_files import read_file
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.model.releases.bundle import MANIFEST, SIGNATURE, read_bundle, read_manifest
+from kubefort.model.releases.bundle import MANIFEST, SIGNATURE, Architecture, read_bundle, read_manifest
 from kubefort.model.settings import http_proxy
 from kubefort.model.settings.cluster import Cluster, Proxy
 from kubefort.model.settings.host_files import is_stored, secret_name
 from kubefort.system import files, paths
 
 from kfctl.api.client import Client
-from kfctl.cli import hints
+from kfctl.cli import contexts, hints
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, staging, this_host
 from kfctl.output.formatting import size
@@ -53,8 +53,16 @@ async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = (
     return version
 
 
+def _downloads() -> Path:
+    """Return the directory for downloads. For a remote cluster, that is in the user's cache, which needs no root."""
+    if not contexts.is_remote():
+        return paths.INCOMING
+    cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
+    return Path(cache, "kubefort").absolute()
+
+
 def _download_directory(version: str) -> Path:
-    return paths.INCOMING / version
+    return _downloads() / version
 
 
 def use_proxy(proxy: Proxy | None, directory: Path) -> None:
@@ -103,12 +111,13 @@ def download(
     current: str | None = None,
     keep: Iterable[str] = (),
     etcd: str | None = None,
+    architecture: Architecture | None = None,
 ) -> Path:
     """Download the bundle that `cluster` needs to this host, or continue an earlier download, and return it.
 
     The add-ons' charts and images are copied from the coordinator's bundle for the version `current`, if it has one.
     Other downloads are deleted, except for the directories `keep`. `etcd` replaces the release that kubeadm names.
-    Call this outside the event loop, which would delay Ctrl-C.
+    `architecture` defaults to this host's. Call this outside the event loop, which would delay Ctrl-C.
     """
     from kfctl.bundle.create import BundleContents, balancer_images, create, own_architecture
 
@@ -116,18 +125,24 @@ def download(
     require_download_allowed(cluster)
     directory = _download_directory(version)
     base = _stored_bundle(current) if current else None
-    contents = BundleContents(version, own_architecture(), balancer_images(cluster), base=base, etcd=etcd)
+    architecture = architecture or own_architecture()
+    contents = BundleContents(version, architecture, balancer_images(cluster), base=base, etcd=etcd)
     if etcd:
         release = f"etcd {etcd}"
         create_command = f"kfctl bundle create {version} --etcd {etcd}"
     else:
         release = f"Kubernetes {version}"
         create_command = f"kfctl bundle create {version}"
-    with this_host.exclusive_lock("bundle create", "wait for its download to finish"):
+    downloads = _downloads()
+    lock_directory = None
+    if contexts.is_remote():
+        create_command += f" --architecture {architecture}"
+        lock_directory = downloads
+    with this_host.exclusive_lock("bundle create", "wait for its download to finish", lock_directory):
         _require_sites_reachable(sources, release, create_command)
-        files.make_directory(paths.INCOMING, 0o700)
+        files.make_directory(downloads, 0o700)
         kept_directories = {directory, *map(Path, keep)}
-        for stale_download in set(paths.INCOMING.glob("v*")) - kept_directories:
+        for stale_download in set(downloads.glob("v*")) - kept_directories:
             shutil.rmtree(stale_download)
         _require_disk_space(directory, release)
         report.note(f"downloading {release}; if this is interrupted, run the command again to continue")
@@ -137,6 +152,8 @@ def download(
 
 def _stored_bundle(version: str) -> Path | None:
     """Return the directory in which this host's coordinator has the bundle for `version`, or None."""
+    if contexts.is_remote():
+        return None
     directory = paths.COORDINATOR / "bundles" / version
     return directory if (directory / MANIFEST).is_file() else None
 
@@ -149,9 +166,10 @@ def _require_sites_reachable(sources: Sources, release: str, create_command: str
         for url in urls:
             require_reachable(url)
     except Unavailable as error:
+        sudo = "" if contexts.is_remote() else "sudo "
         raise KubefortError(
             f"there is no bundle for {release}, and this host cannot download one: {error.message}",
-            "behind a proxy, run `sudo https_proxy=URL kfctl ...`; for mirrors, see --help\n"
+            f"behind a proxy, run `{sudo}https_proxy=URL kfctl ...`; for mirrors, see --help\n"
             f"without internet access, run `{create_command}` on another machine, copy the "
             "directory here, and pass it with --bundle",
         ) from error
@@ -161,9 +179,9 @@ def _require_disk_space(directory: Path, release: str) -> None:
     """Raise Refused unless the rest of the download to `directory` fits on the disk."""
     downloaded = sum(path.stat().st_size for path in directory.rglob("*"))
     needed = DOWNLOAD_BYTES - downloaded
-    free = shutil.disk_usage(paths.INCOMING).free
+    free = shutil.disk_usage(directory.parent).free
     if free < needed:
         raise Refused(
-            f"cannot download {release}: {paths.STATE} has {size(free)} free, expected {size(needed)}",
+            f"cannot download {release}: {directory.parent} has {size(free)} free, expected {size(needed)}",
             "free up disk space",
         )

@@ -40,7 +40,7 @@ from kfctl.actions.upgrades.bundles import require_download_allowed, use_proxy_o
 from kfctl.actions.upgrades.upgrade_target import UpgradeTarget, choose, newer_releases, steps_of_etcd
 from kfctl.api.client import Client, connect
 from kfctl.bundle.patches import Patches
-from kfctl.cli import hints
+from kfctl.cli import contexts, hints
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.output import losses
@@ -296,6 +296,8 @@ def _print_newer_releases(releases: Sequence[str], cluster: Cluster, bundles: Se
         return
     if cluster.trusted_keys:
         click.echo("trustedKeys is set, so pass a signed bundle with --bundle.")
+    elif contexts.is_remote():
+        click.echo("With the role admin, that command downloads the bundle, and uploads it to the coordinator.")
     else:
         click.echo("As root on the coordinator's host, that command downloads the bundle. Otherwise, pass --bundle.")
 
@@ -360,6 +362,8 @@ def _download_plan(target: UpgradeTarget, etcd_steps: Sequence[EtcdStep]) -> Pla
         create_arguments = f"{missing_etcd[0].bundle} --etcd {missing_etcd[0].new}"
     else:
         create_arguments = target.downloads[0]
+    if target.architecture:
+        create_arguments += f" --architecture {target.architecture}"
     warnings.append(
         "the upgrade can be checked only with its bundle; to see its steps and warnings first, run "
         f"`kfctl bundle create {create_arguments}` and `kfctl bundle add`"

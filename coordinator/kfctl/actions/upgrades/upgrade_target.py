@@ -11,15 +11,17 @@ from kubefort.errors import KubefortError, Refused
 from kubefort.kubeadm.upgrades import blocker, newest_patch, sort_key
 from kubefort.model.hosts.spec import minor_of
 from kubefort.model.operations.operation import EtcdStep, UpgradePlanArguments
-from kubefort.model.releases.bundle import read_manifest
+from kubefort.model.releases.bundle import ARCHITECTURES, Architecture, read_manifest
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import PATCHES, parse, pinned
+from kubefort.v1 import control_pb2
 from msgspec.structs import replace
 
 from kfctl.actions.upgrades import bundles
 from kfctl.api.client import Client, call
 from kfctl.bundle.patches import Patches
+from kfctl.cli import contexts
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup
 from kfctl.output.progress import Reporter
@@ -29,13 +31,15 @@ from kfctl.output.progress import Reporter
 class UpgradeTarget:
     """A full version, and the versions whose bundles this host should download first, in order.
 
-    `can_download` is whether this host may download bundles at all.
+    `can_download` is whether this host may download bundles at all. `architecture` is that of the cluster's hosts,
+    or None if this host is one of them.
     """
 
     cluster: Cluster
     version: str
     downloads: tuple[str, ...] = ()
     can_download: bool = False
+    architecture: Architecture | None = None
 
 
 async def choose(
@@ -52,7 +56,8 @@ async def choose(
     The download site is not used without `sources`, with `given_bundles`, or if bundles must be signed.
     """
     overview = await client.overview(NO_HOSTS)
-    available = [bundle.kubernetes_version for bundle in await client.bundles()]
+    stored = {bundle.kubernetes_version: bundle for bundle in await client.bundles()}
+    available = list(stored)
     cluster = overview.cluster
     if cluster is None:
         raise Refused("no cluster exists yet", "run `kfctl init` to create one")
@@ -68,7 +73,15 @@ async def choose(
     if not version:
         version = patches.resolve(wanted, [*available, cluster.kubernetes_version])
 
-    if given_bundles or not coordinator_setup.is_root_on_coordinator():
+    running_bundle = stored.get(cluster.kubernetes_version)
+    architecture = None
+    if contexts.is_remote():
+        architecture = _architecture_of(running_bundle)
+        is_admin = not overview.redacted  # no other role may add a bundle
+        may_download = is_admin and architecture is not None
+    else:
+        may_download = coordinator_setup.is_root_on_coordinator()
+    if given_bundles or not may_download:
         return UpgradeTarget(cluster, version)  # this host downloads nothing
 
     # List the versions on the way to `version` that have no bundle yet.
@@ -79,7 +92,35 @@ async def choose(
     upgrade_path = [patches.resolve(f"v1.{minor}", available) for minor in intermediate_minors]
     upgrade_path.append(version)
     downloads = tuple(step for step in upgrade_path if step not in available)
-    return UpgradeTarget(cluster, version, downloads, can_download=not requires_signed_bundles)
+    if downloads and contexts.is_remote() and running_bundle is not None:
+        _require_no_addon_files(cluster, running_bundle, downloads)
+    return UpgradeTarget(
+        cluster, version, downloads, can_download=not requires_signed_bundles, architecture=architecture
+    )
+
+
+def _architecture_of(bundle: control_pb2.Bundle | None) -> Architecture | None:
+    """Return the architecture of a stored bundle, or None if there is no bundle or kfctl does not know the name."""
+    for architecture in ARCHITECTURES.values():
+        if bundle is not None and bundle.architecture == architecture:
+            return architecture
+    return None
+
+
+def _require_no_addon_files(cluster: Cluster, running_bundle: control_pb2.Bundle, downloads: Sequence[str]) -> None:
+    """Raise Refused if the new bundles need charts or images of add-ons, which only the coordinator's host can copy."""
+    names = [addon.name for addon in cluster.all_addons if addon.name in running_bundle.addons]
+    if not names:
+        return
+    commands = " and ".join(
+        f"`kfctl bundle create {version} --config cluster.yaml --architecture {running_bundle.architecture}`"
+        for version in downloads
+    )
+    raise Refused(
+        f"cannot download Kubernetes {downloads[0]} here: its bundle also needs the charts and images of the add-ons "
+        f"{', '.join(names)}",
+        f"run {commands}, then pass the result with --bundle; or run this command as root on the coordinator's host",
+    )
 
 
 async def missing_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
@@ -107,7 +148,14 @@ def download(config: Path, target: UpgradeTarget, sources: Sources, report: Repo
 
     def download_and_add(version: str, etcd: str | None = None) -> None:
         cluster = replace(target.cluster, kubernetes_version=version)
-        directory = bundles.download(cluster, sources, report, current=target.cluster.kubernetes_version, etcd=etcd)
+        directory = bundles.download(
+            cluster,
+            sources,
+            report,
+            current=target.cluster.kubernetes_version,
+            etcd=etcd,
+            architecture=target.architecture,
+        )
         call(config, functools.partial(bundles.add, directory=directory))
 
     for version in target.downloads:

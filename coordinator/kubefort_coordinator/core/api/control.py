@@ -312,6 +312,8 @@ class Control(ControlServiceServicer):
                     artifacts=len(manifest.artifacts),
                     size=manifest.size,
                     kept_for=reasons_by_version.get(manifest.kubernetes_version, ()),
+                    architecture=manifest.architecture,
+                    addons=sorted({name for artifact in manifest.artifacts for name in artifact.addons}),
                 )
                 for manifest in self._coordinator.bundles.all()
             ]

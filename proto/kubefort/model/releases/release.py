@@ -25,6 +25,9 @@ _LINE = re.compile(
     r"(?P<file>kubefort[-_](?P<version>[0-9][0-9A-Za-z.+~]{0,63})(?:_\w{1,32}\.deb|-\d{1,8}\.\w{1,32}\.rpm))",
     re.ASCII,
 )
+_WHEEL_LINE = re.compile(
+    r"(?P<sha256>[0-9a-f]{64}) [ *](?P<file>kfctl-(?P<version>[0-9][0-9A-Za-z.+]{0,63})-py3-none-any\.whl)"
+)
 
 
 @dataclass(frozen=True)
@@ -48,21 +51,26 @@ class Release:
             raise InvalidInput(message, "copy the file again") from error
 
 
-def listed(sums: SignedFile) -> list[re.Match[str]]:
-    """Return the lines that name a package, with the groups sha256, file and version."""
+def listed(sums: SignedFile, *, with_wheel: bool = False) -> list[re.Match[str]]:
+    """Return the lines that name a package or, if wanted, kfctl's wheel, with the groups sha256, file and version."""
     lines = sums.content.decode(errors="replace").splitlines()
-    matches = (_LINE.fullmatch(line) for line in lines)
+    matches = [_LINE.fullmatch(line) for line in lines]
+    if with_wheel:
+        matches += [_WHEEL_LINE.fullmatch(line) for line in lines]
     return [match for match in matches if match is not None]
 
 
-def read_release(directory: Path, keys: Sequence[str] = ()) -> Release:
-    """Read a release's SHA256SUMS. Raises InvalidInput, or Refused if there are `keys` and none of them signed it."""
+def read_release(directory: Path, keys: Sequence[str] = (), *, with_wheel: bool = False) -> Release:
+    """Read a release's SHA256SUMS. Raises InvalidInput, or Refused if there are `keys` and none of them signed it.
+
+    kfctl's wheel counts as a package only `with_wheel`, because no host installs it.
+    """
     packages: list[Artifact] = []
     versions: set[str] = set()
     try:
         sums = SignedFile.read(directory / SUMS, MAX_SUMS_BYTES)
         signer = sums.verify(keys, SIGN_HINT)
-        for line in listed(sums):
+        for line in listed(sums, with_wheel=with_wheel):
             file = directory / line["file"]
             if os.path.lexists(file):
                 packages.append(Artifact("package", line["file"], line["sha256"], size=file.lstat().st_size))

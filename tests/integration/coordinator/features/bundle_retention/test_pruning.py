@@ -61,6 +61,7 @@ async def prune(running: Running) -> dict[str, list[str]]:
     await BundlePruner(world.coordinator, world.server.runner).check()
     async with world.control() as stub:
         listed = await stub.ListBundles(control_pb2.ListBundlesRequest(), timeout=LONG)
+    assert {entry.architecture for entry in listed.bundles} == {"amd64"}
     kept = {entry.kubernetes_version: list(entry.kept_for) for entry in listed.bundles}
     assert {path.name for path in (world.coordinator.directory / "bundles").iterdir()} == set(kept)
     return kept

@@ -1,0 +1,283 @@
+"""The wheel in a new virtual environment, run by a user without root, on Linux and on a pretended macOS."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import urllib.request
+import zipfile
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+from kfctl.api import credentials
+from kfctl.bundle.kubeadm_source import CONSTANTS
+from kfctl.cli.contexts import ON_THIS_HOST, WHERE_TO_RUN
+from kubefort.model import document
+from kubefort.model.operations.operation import Plan
+from kubefort.model.releases.bundle import MANIFEST, Manifest
+from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.cluster import Cluster
+
+from pages import EXAMPLES, blocks
+from tests.lab.shell import run
+from tests.support.kfctl import download_site, laptop
+from tests.support.kfctl.cli import COMMANDS
+from tests.support.kfctl.download_site import Site
+from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
+from tests.support.kfctl.overviews import FINE
+from tests.support.kfctl.wheel import build_wheel, install_wheel
+from tests.support.paths import REPOSITORY
+
+NOBODY = 65534
+REQUIRED_ARGUMENTS = {"join": "10.0.0.1 --token t --ca-cert-hash h", "backup": "file"}
+LONG_RUNNING = r"dashboard|events -f|--follow|--watch|shutdown .*--yes|address reconnect"
+"""The examples that wait for Ctrl-C, for hosts to power off, or for an address outside this machine."""
+KUBEADM_CONSTANTS = b"""
+    CoreDNSVersion = "v1.13.1"
+    PauseVersion = "3.10.1"
+    SupportedEtcdVersion = map[uint8]string{
+        36: "3.6.13-0",
+    }
+"""
+
+
+class Outcome(NamedTuple):
+    code: int
+    output: str
+    crash: str | None
+
+
+@dataclass(frozen=True)
+class Laptop:
+    """A user without root, and without any program in PATH. `installation` has the environment and laptop.py."""
+
+    installation: Path
+    home: Path
+    system: str
+
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
+        command = (self.installation / "venv/bin/python", "-I", self.installation / "laptop.py", self.system)
+        return subprocess.Popen(
+            [*command, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            cwd=self.home,
+            env={"HOME": str(self.home), "PATH": str(self.home), "KUBEFORT_CONFIG": str(self.home / "kfctl.json")},
+            user=NOBODY,
+            group=NOBODY,
+            extra_groups=[],
+        )
+
+    def ask(self, action: str, request: object = None) -> Any:
+        with self.start(action) as process:
+            try:
+                answer, _ = process.communicate(json.dumps(request), timeout=100)
+            finally:
+                process.kill()
+        assert process.returncode == 0
+        return json.loads(answer)
+
+    def kfctl(self, lines: Sequence[str]) -> dict[str, Outcome]:
+        """Run the command lines in one process, and return the outcome of each. None may crash."""
+        answers = self.ask("commands", [shlex.split(line) for line in lines])
+        outcomes = {line: Outcome(**answer) for line, answer in zip(lines, answers, strict=True)}
+        assert {line: outcome.crash for line, outcome in outcomes.items() if outcome.crash} == {}
+        return outcomes
+
+    def succeed(self, *lines: str) -> None:
+        outcomes = self.kfctl(lines)
+        assert {line: outcome.output for line, outcome in outcomes.items() if outcome.code != 0} == {}
+
+
+@pytest.fixture(scope="module")
+def installation() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="kfctl-alone-") as name:  # only root can enter pytest's directories
+        directory = Path(name)
+        install_wheel(build_wheel(directory), directory / "venv")
+        shutil.copy(laptop.__file__, directory)
+        run("chmod", "-R", "a+rX", directory)
+        run("chown", "-R", str(NOBODY), directory / "venv/lib")  # so that Python can keep its bytecode
+        yield directory
+
+
+@pytest.fixture
+def fake() -> FakeCoordinator:
+    states = [operation("succeeded")]
+    return FakeCoordinator(overview=FINE, states=states, plan=Plan(tuple(states)))
+
+
+@pytest.fixture(params=["linux", "darwin"])
+def user(request: pytest.FixtureRequest, installation: Path, fake: FakeCoordinator) -> Iterator[Laptop]:
+    home = Path(tempfile.mkdtemp(dir=installation))
+    with Running(fake) as coordinator:
+        credentials.save(home / "kfctl.json", coordinator.operator())
+        for path in (home, home / "kfctl.json"):
+            os.chown(path, NOBODY, NOBODY)
+        yield Laptop(installation, home, request.param)
+
+
+@pytest.fixture
+def site() -> Iterator[Site]:
+    with download_site.serving_site() as served:
+        download_site.publish_release(served)
+        served.files[f"/kubernetes/kubernetes/raw/v1.36.2/{CONSTANTS}"] = KUBEADM_CONSTANTS
+        for name in ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"):
+            served.image(name, "v1.36.2", name.encode())
+        served.image("pause", "3.10.1", b"pause")
+        download_site.publish_runtime(served)
+        yield served
+
+
+def source_flags(site: Site) -> str:
+    return " ".join(f"--{name}={site.base}" for name in ("registry", "binaries-url", "github-url", "helm-url"))
+
+
+def test_the_script_runs_and_the_daemons_are_absent(installation: Path) -> None:
+    subprocess.run([installation / "venv/bin/kfctl", "version", "--client"], check=True, user=NOBODY, env={}, cwd="/")
+    (packages,) = installation.glob("venv/lib/*/site-packages")
+    assert [path.name for path in packages.glob("kubefort*")] == ["kubefort"]
+    installed = {path.name for path in packages.iterdir()}
+    assert not installed & {"httpx", "minio", "prometheus_client", "psutil", "pyghmi", "pyrage", "pyroute2", "sushy"}
+
+
+def test_every_module_imports(user: Laptop) -> None:
+    (wheel,) = user.installation.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        sources = [name.removesuffix(".py") for name in archive.namelist() if name.endswith(".py")]
+    assert set(user.ask("modules")) == {name.removesuffix("/__init__").replace("/", ".") for name in sources}
+
+
+def test_every_command_has_help(user: Laptop) -> None:
+    user.succeed(*(f"{name} --help" for name in COMMANDS))
+
+
+def test_commands_for_the_local_host_say_where_to_run_them(user: Laptop, fake: FakeCoordinator) -> None:
+    assert WHERE_TO_RUN.keys() >= ON_THIS_HOST
+    places = {**WHERE_TO_RUN, "etcd defrag --quota 4Gi": "a control-plane host"}
+    lines = [f"{command} {REQUIRED_ARGUMENTS.get(command, '')}" for command in places]
+    for place, outcome in zip(places.values(), user.kfctl(lines).values(), strict=True):
+        assert outcome.code == 1
+        assert outcome.output.startswith("error: "), "it has asked or printed something first"
+        assert place in outcome.output
+    assert fake.asked == []
+    assert [path.name for path in user.home.iterdir()] == ["kfctl.json"]
+
+
+def examples() -> list[str]:
+    """Return the examples in the help of all commands, without those that are LONG_RUNNING."""
+    lines = []
+    for command, _ in COMMANDS.values():
+        *_, (block, _) = blocks(command.help or "")
+        for line in block.removeprefix(EXAMPLES).splitlines():
+            example = line.strip().partition(" > ")[0]
+            if example.startswith("kfctl ") and not re.search(LONG_RUNNING, example):
+                lines.append(example.removeprefix("kfctl "))
+    return lines
+
+
+def test_no_example_crashes_or_asks_for_root(user: Laptop) -> None:
+    """Many examples fail, because they name files or hosts that do not exist here."""
+    outcomes = user.kfctl(examples())
+    assert {line: outcome.output for line, outcome in outcomes.items() if "must run as root" in outcome.output} == {}
+    assert sum(outcome.code == 0 for outcome in outcomes.values()) > len(outcomes) / 2
+
+
+def test_commands_that_read_and_write_local_files(user: Laptop) -> None:
+    (user.home / "cluster.yaml").write_text("apiVersion: kubefort.dev/v1\nkind: Cluster\n")
+    (user.home / "cluster.yaml").chmod(0o644)
+    user.succeed(
+        "status",
+        "doctor",
+        "config validate cluster.yaml",
+        "apply -f cluster.yaml",
+        "kubeconfig --output-file .kube/config",
+        "support-bundle --output-file support.tar.gz",
+        "etcd snapshot add cluster.yaml",
+        "node remove cp1 --force --yes",
+        "address reconnect 127.0.0.1",
+    )
+    assert (user.home / ".kube/config").stat().st_mode & 0o777 == 0o600
+
+
+def test_without_a_coordinator_nothing_else_is_reported(user: Laptop) -> None:
+    config = user.home / "kfctl.json"
+    config.write_bytes(document.encode(msgspec.structs.replace(credentials.read(config), address="127.0.0.1:9")))
+    doctor, status = user.kfctl(["doctor -o json", "status"]).values()
+    (finding,) = json.loads(doctor.output)
+    assert finding["reason"] == "CoordinatorUnavailable"
+    assert status.code == 4
+
+
+def test_an_upgrade_downloads_for_the_hosts_and_uploads(user: Laptop, fake: FakeCoordinator, site: Site) -> None:
+    fake.overview = msgspec.structs.replace(FINE, cluster=Cluster("v1.35.6"))
+    fake.versions = ["v1.35.6"]
+    user.succeed(f"upgrade apply v1.36.2 {source_flags(site)}")
+    content = b"".join(upload.data for upload in fake.requests("UploadFile") if upload.name == MANIFEST)
+    manifest = document.decode(content, Manifest, MANIFEST)
+    assert manifest.architecture == "amd64"  # the Mac is arm64
+    assert manifest.etcd_version == "3.6.13"
+    uploaded = {upload.name for upload in fake.requests("UploadFile")}
+    assert uploaded >= {artifact.file for artifact in manifest.artifacts}
+    (added,) = fake.requests("AddBundle")
+    assert added.directory.startswith("/uploads/")
+    assert fake.requests("StartOperation")[-1].kind == "upgrade"
+    assert list((user.home / ".cache/kubefort").glob("v*")) == []
+
+
+def test_nothing_is_downloaded_if_the_add_ons_would_be_missing(user: Laptop, fake: FakeCoordinator, site: Site) -> None:
+    cluster = Cluster("v1.35.6", addons=(Addon("shop", manifests=("shop.yaml",)),))
+    fake.overview = msgspec.structs.replace(FINE, cluster=cluster)
+    fake.versions = ["v1.35.6"]
+    fake.bundled_addons = ("shop",)
+    fake.architecture = "arm64"
+    (outcome,) = user.kfctl([f"upgrade apply v1.36.2 {source_flags(site)}"]).values()
+    assert outcome.code == 1
+    assert "kfctl bundle create v1.36.2 --config cluster.yaml --architecture arm64" in outcome.output
+    assert site.seen == []
+
+
+def test_a_bundle_needs_the_architecture_of_the_hosts(user: Laptop, site: Site) -> None:
+    create = f"bundle create v1.36.2 --output-dir bundle {source_flags(site)}"
+    outcomes = user.kfctl([create, f"{create} --architecture amd64", "verify bundle", "bundle add bundle"])
+    assert [outcome.code for outcome in outcomes.values()] == [2, 0, 0, 0]
+
+
+def test_the_dashboard_serves_its_files(user: Laptop) -> None:
+    with user.start("main", "dashboard", "-o", "json") as process:
+        try:
+            assert process.stdout is not None
+            port = json.loads(process.stdout.readline())["port"]
+            opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+            with opener.open(f"http://127.0.0.1:{port}/", timeout=60) as response:
+                assert response.read() == (REPOSITORY / "coordinator/kfctl/dashboard/static/index.html").read_bytes()
+        finally:
+            process.kill()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("python", ["3.11", "3.14"])
+@pytest.mark.parametrize("machine", ["arm64", "x86_64"])
+def test_every_dependency_has_a_wheel_for_macos(tmp_path: Path, machine: str, python: str) -> None:
+    pip = (sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:", f"--dest={tmp_path / 'wheels'}")
+    target = (f"--platform=macosx_14_0_{machine}", f"--python-version={python}")
+    run(*pip, *target, build_wheel(tmp_path), timeout=840)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_the_code_names_nothing_that_macos_lacks(tmp_path: Path) -> None:
+    """typeshed knows which parts of the standard library exist on each platform, also in code that no test reaches."""
+    mypy = (sys.executable, "-m", "mypy", "--platform=darwin", f"--cache-dir={tmp_path}")
+    run("env", "-C", REPOSITORY, *mypy, "coordinator/kfctl", "proto/kubefort", timeout=840)
