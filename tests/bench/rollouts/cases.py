@@ -53,5 +53,13 @@ CASES = {
         attempts=(Attempt(("--max-unavailable=100%",)),),
         zones={"w1": "a", "w2": "b", "w3": "a", "w4": "b", "w5": "a"},
     ),
+    "pools": Scenario(
+        workers=4,
+        workloads=(Workload("web", replicas=3, placement="spread"),),
+        reboots=("w1", "w2", "w3", "w4"),
+        attempts=(Attempt(("--max-unavailable=100%", "--canary=kubefort.io/pool=gpu")),),
+        zones={"w1": "a", "w2": "b", "w3": "a", "w4": "b"},
+        pools={"w2": "storage", "w3": "gpu", "w4": "gpu"},
+    ),
     "kube-proxy-parked": Scenario(workers=2, workloads=(), parks_kube_proxy=True),
 }

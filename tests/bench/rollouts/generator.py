@@ -3,7 +3,7 @@
 Each cluster gets ordinary workloads and owners, and one theme: something that has defeated a rollout before. A run
 deals the themes like a shuffled deck, so that 20 clusters have all of them. Some clusters get a second theme.
 Every other cluster also gets a constraint on where its pods can run, from a deck of its own.
-Three in four clusters have zones.
+Three in four clusters have zones, and two in three have node pools.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from tests.bench.rollouts.scenario import (
     CONTROL_PLANE,
+    POOL,
     Action,
     Attempt,
     Behavior,
@@ -383,7 +384,21 @@ def generate(seed: int, number: int) -> Scenario:
     layout = random.Random(f"{seed}/{number}/layout")
     if number % 4 != 0:
         scenario = _with_zones(scenario, layout)
+    if number % 3 != 0:
+        scenario = _with_pools(scenario, layout)
     return scenario
+
+
+def _with_pools(scenario: Scenario, draw: random.Random) -> Scenario:
+    """Put some workers into two pools, whatever their zones are, and select one pool as a group."""
+    pools = {}
+    for worker in worker_names(scenario.workers):
+        if pool := draw.choice(("gpu", "storage", None)):
+            pools[worker] = pool
+    if not pools:
+        return scenario
+    selected = draw.choice(list(pools.values()))
+    return _with_flag(replace(scenario, pools=pools), f"--group={POOL}={selected}")
 
 
 def _with_zones(scenario: Scenario, draw: random.Random) -> Scenario:

@@ -123,6 +123,7 @@ class History(Struct):
 
     Attributes:
         bad_version_victims: The workloads whose pods fail on a worker that has the new version or has rebooted.
+        pools: Worker → its node pool, if it is in one.
         lost_settings: What an owner had set on a node or an object of Kubefort's, and is gone at the end.
     """
 
@@ -136,6 +137,7 @@ class History(Struct):
     runs: list[Run] = []
     bad_version_victims: list[str] = []
     lost_settings: list[str] = []
+    pools: dict[str, str] = {}
 
     def pods_before(self, time: float, workload: str = "") -> list[PodState]:
         """Return the pods that existed just before `time`: all, or those of one workload."""

@@ -10,7 +10,7 @@ from kfctl.api import credentials
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import BootstrapArguments
-from kubefort.model.settings.cluster import Cluster, HostEntry
+from kubefort.model.settings.cluster import Cluster, HostEntry, NodePool
 from msgspec.structs import replace
 
 from tests.bench.rollouts.history import History, HostChange
@@ -81,7 +81,8 @@ class Fleet:
         self.config = directory / "kfctl.json"
         self._running = Running(self.world, Fakes())  # the fakes are never installed
         self._entries = [HostEntry(CONTROL_PLANE, "control-plane")]
-        self._entries += [HostEntry(name, "worker") for name in worker_names(scenario.workers)]
+        for name in worker_names(scenario.workers):
+            self._entries.append(HostEntry(name, "worker", pool=scenario.pools.get(name, "")))
 
     async def start(self) -> None:
         """Start the coordinator, and a bootstrap that creates the cluster's CAs and then waits for the hosts."""
@@ -93,7 +94,9 @@ class Fleet:
         for version in (OLD_VERSION, NEW_VERSION):
             world.coordinator.bundles.add(bundle(world.directory / version, version))
         credentials.save(self.config, credentials.admitted(world.fleet_address, world.operator))
-        cluster = Cluster(OLD_VERSION, store="sqlite", key_algorithm="ECDSA-P256")
+        pool_names = sorted(set(self._scenario.pools.values()))
+        pools = tuple(NodePool(name, labels={"hardware": name}) for name in pool_names)
+        cluster = Cluster(OLD_VERSION, store="sqlite", key_algorithm="ECDSA-P256", node_pools=pools)
         arguments = BootstrapArguments(cluster, CONTROL_PLANE, tuple(self._entries))
         self._bootstrap = await self._running.start("bootstrap", arguments)
 
@@ -102,7 +105,7 @@ class Fleet:
         for entry in self._entries:
             host = self.world.host(entry.name, networks=("192.0.2.0/24",))
             Agent(host, kubelets, history, self._scenario.zones.get(entry.name))
-            await host.enrol(await self.world.token(entry.role))
+            await host.enrol(await self.world.token(entry.role, pool=entry.pool))
             host.start()
         state = await self._running.end(self._bootstrap.id)
         assert state.status == "succeeded", f"the bootstrap has {state.status}: {state.error}"

@@ -9,6 +9,7 @@ from msgspec import Struct
 OLD_VERSION = "v1.34.0"
 NEW_VERSION = "v1.34.3"
 CONTROL_PLANE = "cp1"
+POOL = "kubefort.io/pool"
 ZONE = "topology.kubernetes.io/zone"
 
 DRAIN_TIMEOUT_S = 20.0
@@ -122,6 +123,7 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
         parks_kube_proxy: kube-proxy has a node selector that no node matches.
         cordoned, tainted: The nodes that the operator has closed to new pods before the rollout. Their pods still run.
         zones: Worker → the zone with which its kubelet labels its node, if it has one.
+        pools: Worker → its node pool, if it is in one.
     """
 
     workers: int
@@ -136,6 +138,7 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
     cordoned: tuple[str, ...] = ()
     tainted: tuple[str, ...] = ()
     zones: dict[str, str] = {}
+    pools: dict[str, str] = {}
 
 
 def worker_names(count: int) -> tuple[str, ...]:

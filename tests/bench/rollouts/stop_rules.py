@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from tests.bench.rollouts.history import History, PodState, Run, before
-from tests.bench.rollouts.scenario import CONTROL_PLANE
+from tests.bench.rollouts.scenario import CONTROL_PLANE, POOL
 
 RACE_S = 1.5
 """How old the coordinator's view of the cluster may be when it acts."""
@@ -186,13 +186,22 @@ class Stop:
                 held.append(workload)
         return held
 
+    def _workers_in(self, flag: str) -> set[str]:
+        """Return the workers that --canary or --group names, or selects by their pool."""
+        value = self._run.flag(flag)
+        if value.startswith(f"{POOL}="):
+            return {worker for worker, pool in self._history.pools.items() if value == f"{POOL}={pool}"}
+        return set(value.split(",")) - {""}
+
     def _last_ready_pods(self) -> Iterator[Cause]:
         """Yield the workloads that hold their hosts, unless another host of the same role and group could go first."""
-        canaries = self._run.flag("canary").split(",")
+        canaries = self._workers_in("canary")
+        grouped = self._workers_in("group") - canaries
         groups = [
             [host for host in self._due if host == CONTROL_PLANE],
             [host for host in self._due if host in canaries],
-            [host for host in self._due if host != CONTROL_PLANE and host not in canaries],
+            [host for host in self._due if host in grouped],
+            [host for host in self._due if host != CONTROL_PLANE and host not in canaries | grouped],
         ]
         if self._run.kind == "rollback":
             groups.reverse()
@@ -249,8 +258,9 @@ class Stop:
     def _expected(self, workload: str, evictions: list[float]) -> int:
         """Return the most ready pods that a workload had before a disturbance, since its owner last changed it."""
         unready_nodes = {pod.node for pod in self._pods_of(workload) if not pod.is_ready}
-        # A change of the control plane or of a canary can affect the pods of any node.
-        suspects = {CONTROL_PLANE, *self._run.flag("canary").split(","), *unready_nodes}
+        # A change of the control plane or of the first group of workers can affect the pods of any node.
+        first_group = self._workers_in("canary") or self._workers_in("group")
+        suspects = {CONTROL_PLANE, *first_group, *unready_nodes}
         disturbances = evictions + [change.time for change in self._history.changes if change.host in suspects]
         since = self._history.last_spec_change(self._time, workload)
         counts = [0]

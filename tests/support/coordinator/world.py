@@ -359,9 +359,9 @@ class World:
         async with identity.channel(self.fleet_address, who or self.operator) as channel:
             yield ControlServiceStub(channel)
 
-    async def token(self, role: str = "control-plane", uses: int = 1, host: str = "") -> str:
+    async def token(self, role: str = "control-plane", uses: int = 1, host: str = "", pool: str = "") -> str:
         async with self.control() as stub:
-            request = control_pb2.CreateTokenRequest(role=role, uses=uses, host=host)
+            request = control_pb2.CreateTokenRequest(role=role, uses=uses, host=host, pool=pool)
             answer = await stub.CreateToken(request, timeout=LONG)
         return str(answer.token)
 

@@ -71,7 +71,7 @@ def around(coordinator: Coordinator, hosts: Iterable[str]) -> dict[str, tuple[st
     workers_by_zone: dict[str, list[str]] = {}
     for host in coordinator.hosts.members():
         if host.role != CONTROL_PLANE:
-            zone = read_zones.get(host.name) or host.labels.get(ZONE, UNLABELED)
+            zone = read_zones.get(host.name) or host.node_labels.get(ZONE, UNLABELED)
             workers_by_zone.setdefault(zone, []).append(host.name)
     if workers_by_zone.keys() <= {UNLABELED}:
         return {}

@@ -488,8 +488,9 @@ def _matching(hosts: Mapping[str, HostRecord], pattern: str) -> list[str]:
     requirements = selector.parse(pattern)
     names = []
     for name, host in hosts.items():
-        # A kubelet can label its own Node, so only the labels in the record count.
-        if all(requirement.matches(host.labels) for requirement in requirements):
+        # A kubelet can label its own Node, so only the labels from the record and its pool count.
+        labels = host.node_labels
+        if all(requirement.matches(labels) for requirement in requirements):
             names.append(name)
     return names
 

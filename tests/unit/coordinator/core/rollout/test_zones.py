@@ -10,7 +10,7 @@ import pytest
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.kubeadm.names import ZONE
 from kubefort.model.operations.operation import RestartArguments, RolloutOptions, Split
-from kubefort.model.settings.cluster import RebootSchedule
+from kubefort.model.settings.cluster import NodePool, RebootSchedule
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes
@@ -141,6 +141,13 @@ async def test_a_selector_chooses_a_group_by_the_labels_in_the_records(fleet: Fl
     assert rollout.without_removed(RolloutOptions(groups=groups), fleet.coordinator).groups == groups
     with pytest.raises(InvalidInput):
         resolved(fleet, groups=((f"{ZONE}=c",),))
+
+
+async def test_the_labels_of_a_pool_count_for_selectors_and_zones(fleet: Fleet) -> None:
+    join(fleet, "x1 x2")
+    fleet.coordinator.publisher.update_host("x2", pool=NodePool("gpu", labels={ZONE: "a"}))
+    options = resolved(fleet, groups=(("kubefort.io/pool=gpu",),))
+    assert (options.groups, options.zones) == ((("x2",),), {"": ("x1",), "a": ("x2",)})
 
 
 @pytest.mark.parametrize(
