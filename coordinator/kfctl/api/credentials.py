@@ -151,14 +151,19 @@ def read(path: Path) -> Operator:
         ) from error
     except PermissionError as error:
         hint = "run as root (sudo kfctl ...), or get your own access with `kfctl --context NAME operator request`"
-        if contexts.is_remote():
+        if _is_own_file(path):
             hint = "make your user the owner of the file"
         raise InvalidInput(f"cannot read {path}: permission denied", hint) from error
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         hint = "remove the file and run `kfctl init` as root on a host that runs a coordinator, or copy it from there"
-        if contexts.is_remote():
+        if _is_own_file(path):
             hint = "remove the file and run `kfctl operator request`"
         raise InvalidInput(f"cannot parse {path}: {error}", hint) from error
+
+
+def _is_own_file(path: Path) -> bool:
+    """Return whether the file is the user's, for a remote cluster. The kfctl of the wheel also tries root's file."""
+    return contexts.is_remote() and path != paths.OPERATOR_CONFIG
 
 
 def save(path: Path, operator: Operator) -> None:

@@ -130,11 +130,21 @@ def is_standalone() -> bool:
 
 
 def directory() -> Path:
-    """Return the directory of the contexts. As the XDG specification says, a relative XDG_CONFIG_HOME is ignored."""
-    base = os.environ.get("XDG_CONFIG_HOME", "")
+    """Return the directory of the contexts."""
+    return _user_directory("XDG_CONFIG_HOME", "~/.config")
+
+
+def cache_directory() -> Path:
+    """Return the directory for this user's downloads."""
+    return _user_directory("XDG_CACHE_HOME", "~/.cache")
+
+
+def _user_directory(variable: str, default: str) -> Path:
+    """Return Kubefort's part of a base directory. As the XDG specification says, a relative one is ignored."""
+    base = os.environ.get(variable, "")
     if not os.path.isabs(base):
-        base = os.path.expanduser("~/.config")
-    return Path(base) / "kubefort"
+        base = os.path.expanduser(default)
+    return Path(base, "kubefort").absolute()
 
 
 def names() -> list[str]:
@@ -175,7 +185,9 @@ def _for_cluster(flags: ConfigFlags) -> ChosenConfig:
         raise _unknown_context(name, known)
 
     is_remote_cluster = name is not None or is_standalone() or _is_for_another_cluster_than_this_host(path)
-    reachable = {path, *map(_path_of, known)}
+    # A context that still waits for its certificate counts: the operator may take it for the one in use.
+    requested = _names_with(_SUFFIX + KEY_SUFFIX)
+    reachable = {path, *map(_path_of, known + requested)}
     variables = _variables()
     if variables.file is not None:
         reachable.add(variables.file)
@@ -192,6 +204,9 @@ def _for_this_host(flags: ConfigFlags, command: str) -> ChosenConfig:
     name = _context_of(path)
     if name is not None:
         raise _local_command_refusal(command, name)
+    # Under sudo, the user's contexts are not root's, and `kfctl init` would replace one with this host's credentials.
+    if path.absolute().parent.match(".config/kubefort"):
+        raise _local_command_refusal(command, str(path))
     return ChosenConfig(path, is_one_of_several=bool(names()))
 
 
@@ -199,7 +214,7 @@ def _local_command_refusal(command: str, cluster: str) -> Refused:
     """Return the error for a command that acts on the local host although the operator means a remote cluster."""
     return Refused(
         f"cannot run `kfctl {command}` on this machine for the cluster {cluster}: it acts on the local host",
-        f"run it as root on {_place_for(command)}, without --context or {CONTEXT_VARIABLE}",
+        f"run it as root on {_place_for(command)}, without a flag or a variable that chooses a cluster",
     )
 
 

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from kfctl.actions.recovery.full_etcd import QuotaRaise
 from kfctl.api import credentials
+from kfctl.cli import contexts
 from kfctl.local import this_host
 from kubefort.errors import Refused
 from kubefort.etcd import rpc_pb2
@@ -59,10 +60,20 @@ class FullMembers:
         pass
 
 
+@pytest.fixture(params=["host", "laptop"])
+def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the command as root on a host of the cluster, or with a context."""
+    if request.param == "host":
+        monkeypatch.setattr(this_host, "require_root", lambda command: None)
+    else:
+        chosen = contexts.ChosenConfig(tmp_path / "kfctl.json", "prod", is_remote=True)
+        monkeypatch.setattr(contexts, "current", lambda: chosen)
+
+
+@pytest.mark.usefixtures("machine")
 async def test_the_quota_is_raised_once_by_two_commands_and_again_after_a_lowering(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(this_host, "require_root", lambda command: None)
     members = FullMembers()
     async with serving(tmp_path) as running:
         world = running.world

@@ -164,9 +164,8 @@ def test_every_command_has_help(user: Laptop) -> None:
 
 def test_commands_for_the_local_host_say_where_to_run_them(user: Laptop, fake: FakeCoordinator) -> None:
     assert WHERE_TO_RUN.keys() >= ON_THIS_HOST
-    places = {**WHERE_TO_RUN, "etcd defrag --quota 4Gi": "a control-plane host"}
-    lines = [f"{command} {REQUIRED_ARGUMENTS.get(command, '')}" for command in places]
-    for place, outcome in zip(places.values(), user.kfctl(lines).values(), strict=True):
+    lines = [f"{command} {REQUIRED_ARGUMENTS.get(command, '')}" for command in WHERE_TO_RUN]
+    for place, outcome in zip(WHERE_TO_RUN.values(), user.kfctl(lines).values(), strict=True):
         assert outcome.code == 1
         assert outcome.output.startswith("error: "), "it has asked or printed something first"
         assert place in outcome.output
@@ -232,7 +231,7 @@ def test_an_upgrade_downloads_for_the_hosts_and_uploads(user: Laptop, fake: Fake
     (added,) = fake.requests("AddBundle")
     assert added.directory.startswith("/uploads/")
     assert fake.requests("StartOperation")[-1].kind == "upgrade"
-    assert list((user.home / ".cache/kubefort").glob("v*")) == []
+    assert list((user.home / ".cache/kubefort").rglob("v*")) == []
 
 
 def test_nothing_is_downloaded_if_the_add_ons_would_be_missing(user: Laptop, fake: FakeCoordinator, site: Site) -> None:

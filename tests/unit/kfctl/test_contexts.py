@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -11,11 +12,13 @@ import kubefort
 import pytest
 from click.testing import CliRunner, Result
 from kfctl.actions.access.operators import Grant
+from kfctl.actions.diagnostics import support_bundle
+from kfctl.actions.upgrades import bundles
 from kfctl.api import credentials
 from kfctl.cli import contexts
 from kfctl.local import coordinator_setup, probes, staging
 from kfctl.main import cli
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.reports import fixes
 from kubefort.model.reports.health import ClusterHealth, Finding
@@ -167,6 +170,50 @@ def test_a_command_for_this_host_never_uses_a_context(command: str) -> None:
         contexts.choose(contexts.ConfigFlags("prod"), command, parameters)
 
 
+def test_init_under_sudo_does_not_replace_a_context_of_the_user(tmp_path: Path) -> None:
+    flags = contexts.ConfigFlags(file=tmp_path / "alice/.config/kubefort/prod.json")
+    with pytest.raises(Refused):
+        contexts.choose(flags, "init", {})
+
+
+@pytest.mark.usefixtures("prod")
+def test_the_cluster_is_named_while_access_to_another_is_pending() -> None:
+    assert kfctl("--context staging operator request").exit_code == 0
+    assert kfctl("token create").stderr == "Cluster: prod\n"
+
+
+def test_the_wheel_does_not_advise_to_take_over_the_file_of_root(monkeypatch: pytest.MonkeyPatch) -> None:
+    def deny(_: Path) -> bytes:
+        raise PermissionError
+
+    monkeypatch.setattr(contexts, "is_standalone", lambda: True)
+    monkeypatch.setattr(Path, "read_bytes", deny)
+    assert "operator request" in kfctl("nodes").stderr
+
+
+def test_a_support_bundle_does_not_take_this_host_for_a_remote_one_of_the_same_name(
+    prod: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def silent_agent(*_: object) -> None:
+        raise Unavailable("the agent is not connected")
+
+    monkeypatch.setattr(socket, "gethostname", lambda: FINE.hosts[0].name)
+    monkeypatch.setattr("kfctl.api.client.Client.log", silent_agent)
+    monkeypatch.setattr(support_bundle, "stream_lines", lambda *_: pytest.fail("kfctl has collected from this host"))
+    result = kfctl(f"--context prod support-bundle --output-file {tmp_path / 'support.tar.gz'}")
+    assert f"{FINE.hosts[0].name}: incomplete" in result.stderr
+
+
+def test_each_cluster_has_its_own_downloads_in_the_cache(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", ".")  # a download would delete ./kubefort/venv
+    monkeypatch.setenv("HOME", "/home/alice")
+    downloads = set()
+    for name in ("prod", "staging"):
+        with contexts.using(contexts.ChosenConfig(directory / f"{name}.json", name, is_remote=True)):
+            downloads.add(bundles._downloads())
+    assert [path.parent for path in downloads] == [Path("/home/alice/.cache/kubefort")] * 2
+
+
 def _get_access(cluster: FakeCoordinator, flag: str, grant_file: Path) -> None:
     csr = kfctl(f"{flag} operator request").stdout
     grant_file.write_bytes(document.encode(Grant(cluster.fleet_address, cluster.ca.sign(csr), cluster.ca.pem)))
@@ -253,6 +300,7 @@ def unreachable(own: FakeCoordinator, directory: Path, monkeypatch: pytest.Monke
         "address set --all --yes",
         "address reconnect 127.0.0.1",
         "support-bundle",
+        "etcd defrag --quota 4Gi --dry-run",
     ],
 )
 def test_a_remote_cluster_is_not_mixed_with_this_host(own: FakeCoordinator, line: str) -> None:

@@ -203,7 +203,9 @@ class _SupportBundleCollector:
             host.error = None
         except (KubefortError, OSError) as error:
             host.error = _describe_error(error)
-        can_collect_locally = host.name == self._local_host and os.geteuid() == 0
+        # Hosts of different clusters may have the same name.
+        is_this_host = host.name == self._local_host and not contexts.is_remote()
+        can_collect_locally = is_this_host and os.geteuid() == 0
         if host.error and not host.texts and can_collect_locally:
             host.problems.append(host.error)
             await self._collect_locally(host)

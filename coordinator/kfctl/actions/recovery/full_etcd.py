@@ -38,7 +38,7 @@ from kfctl.actions.recovery import cluster_view, restore_decision
 from kfctl.actions.recovery.cluster_view import ClusterView
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kfctl.cli import hints
+from kfctl.cli import contexts, hints
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, disks, probes, this_host
 from kfctl.local.probes import LocalState
@@ -120,6 +120,14 @@ def _require_disk_space(quota: int, member: EtcdMember, free_mib: int | None) ->
     raise Refused(f"cannot raise the quota of etcd on {member.name}: {shortage}", hint)
 
 
+def _with_advice_if_remote(blocker: Unavailable) -> Unavailable:
+    """Return the error, with where to run the command if only a takeover may help, which this machine cannot do."""
+    if not contexts.is_remote():
+        return blocker
+    advice = "if etcd is too full for a coordinator to lead, run the command as root on a control-plane host"
+    return Unavailable(blocker.message, f"{blocker.hint}\n{advice}".lstrip())
+
+
 @dataclass
 class QuotaRaise:
     """One run of `kfctl etcd defrag --quota`. `quota` is in bytes, and `timeout` in seconds for each operation."""
@@ -132,7 +140,8 @@ class QuotaRaise:
 
     async def run(self) -> None:
         """Raise the quota and defragment etcd. Raises Refused before anything has changed if that is unsafe."""
-        this_host.require_root(f"{COMMAND} {etcd_quota.as_quantity(self.quota)}")
+        if not contexts.is_remote():  # only a takeover acts on this host, and a remote cluster never gets one
+            this_host.require_root(f"{COMMAND} {etcd_quota.as_quantity(self.quota)}")
         # Load these only once: after a takeover, the other hosts lose root's credentials until they run a coordinator.
         operator = credentials.load(self.config)
         give_up_at = time.monotonic() + RETRY_S
@@ -155,7 +164,7 @@ class QuotaRaise:
             except Unavailable as error:
                 blocker = error
             if self.dry_run or time.monotonic() >= give_up_at:
-                raise blocker
+                raise _with_advice_if_remote(blocker)
             hints.echo(f"Waiting: {blocker.message}.", err=True)
             # Two hosts that try to take over at once both give way. A random pause lets one of them go first.
             await asyncio.sleep(random.SystemRandom().uniform(0.0, MAX_PAUSE_S))

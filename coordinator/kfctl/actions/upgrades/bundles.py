@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 import shutil
 from collections.abc import Iterable
@@ -55,10 +56,12 @@ async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = (
 
 def _downloads() -> Path:
     """Return the directory for downloads. For a remote cluster, that is in the user's cache, which needs no root."""
-    if not contexts.is_remote():
+    chosen = contexts.current()
+    if chosen is None or not chosen.is_remote:
         return paths.INCOMING
-    cache = os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache"
-    return Path(cache, "kubefort").absolute()
+    # Each cluster has its own, because a download deletes the others, which another command may still be uploading.
+    cluster_id = hashlib.sha256(os.fsencode(chosen.path.absolute())).hexdigest()[:12]
+    return contexts.cache_directory() / f"downloads-{cluster_id}"
 
 
 def _download_directory(version: str) -> Path:
