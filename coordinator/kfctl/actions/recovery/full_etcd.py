@@ -84,6 +84,8 @@ def require_safe_quota(
             f"cannot raise etcd's quota to {wanted}: it is {found} already",
             "to lower it, run `kfctl config edit`; to free space, run `kfctl etcd defrag`",
         )
+    if not members:
+        raise Refused(f"cannot raise etcd's quota to {wanted}: no etcd member is known", "run `kfctl doctor`")
     _require_all_respond(members)
 
     db_size = max(member.db_size for member in members)
