@@ -166,7 +166,7 @@ def taint(config: Path, *, host: str, taints: tuple[str, ...], timeout: float, d
     "successor",
     default="",
     metavar="NEW_HOST",
-    help="Print the join command for a host that gets the role, labels and taints of the failed HOST.",
+    help="Print the join command for a host that gets the role, pool, labels and taints of the failed HOST.",
 )
 @node_drain_options
 @operation_options("2h", yes=SKIP_PROMPT)

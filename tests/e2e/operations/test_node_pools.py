@@ -63,7 +63,8 @@ def test_worker_joins_a_pool_follows_its_change_and_leaves_it(lab: Lab) -> None:
     assert ROLE_LABEL in operator.get("node", member.name)["metadata"]["labels"]
     assert member.read(LICENSE) == "EXAMPLE license"
     assert [host.name for host in operator.hosts if host.exists(LICENSE)] == [member.name]
-    assert operator.kfctl("nodes", "-l", f"{POOL_LABEL}=gpu").splitlines()[1].split()[-1] == "gpu"
+    _, row = operator.kfctl("nodes", "-l", f"{POOL_LABEL}=gpu").strip().splitlines()
+    assert {member.name, "gpu"} <= set(row.split())
 
     runs = {host.name: kubelet_run(host) for host in operator.hosts}
     operator.change({"nodePools": [{**GPU, "labels": {"vendor": "b"}, "kubelet": {"maxPods": 40}}]})
@@ -78,5 +79,5 @@ def test_worker_joins_a_pool_follows_its_change_and_leaves_it(lab: Lab) -> None:
     assert node["metadata"]["labels"].keys().isdisjoint({"vendor", POOL_LABEL})
     assert TAINT not in node["spec"].get("taints", [])
     assert not member.exists(LICENSE)
-    assert not member.run("grep", "-rlF", "EXAMPLE license", "/var/lib/kubefort", check=False)
+    assert not member.run("grep", "-rlsF", "EXAMPLE license", "/var/lib/kubefort", check=False)
     assert kubelet_run(outsider) == runs[outsider.name]

@@ -73,6 +73,18 @@ async def screenshot(tab: Tab, name: str) -> None:
     await tab.page.screenshot(path=REPOSITORY / "build/dashboard" / f"fake-{name}.png")
 
 
+async def test_hosts_show_their_pool(browser: Browser, tmp_path: Path) -> None:
+    fake = healthy_fleet(5)
+    fake.change("w4", pool="gpu")
+    with Running(fake) as running:
+        async with dashboard(browser, running, tmp_path) as (tab, _):
+            await tab.verdict("healthy")
+            await tab.page.keyboard.press("2")
+            await tab.shows("tr:has-text('w4'):has-text('gpu')")
+            await tab.page.get_by_role("link", name="w4", exact=True).click()
+            await tab.shows("section[aria-label=w4] dd:text-is('gpu')")
+
+
 async def test_5000_hosts_by_keyboard(browser: Browser, tmp_path: Path) -> None:
     fake = healthy_fleet(5000)
     fake.change("w4321", connected=False)

@@ -22,7 +22,7 @@ from kubefort.model import document
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Condition, Event, Pending
 from kubefort.model.operations.operation import PhaseState, ResetArguments
-from kubefort.model.reports.overview import Overview
+from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
@@ -208,6 +208,16 @@ def test_token_create_sends_flags_and_prints_join_command(kfctl: Kfctl, fake: Fa
     assert result.stdout == "kfctl join 10.0.0.1 --token abcdef.0123456789abcdef\n"
     asked = fake.requests("CreateToken")[0]
     assert (asked.role, asked.lifetime_s, asked.uses) == ("control-plane", 5400.0, 3)
+
+
+def test_token_and_replacement_get_their_pool(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    assert kfctl("token", "create", "--pool=gpu", "--role=control-plane").exit_code == 2
+    assert kfctl("token", "create", "--pool=gpu").exit_code == 0
+    failed = HostOverview("w1", "worker", "10.0.0.2", "node", 1, connected=False, pool="disk")
+    fake.overview = msgspec.structs.replace(fake.overview, hosts=(failed,))
+    fake.states = [msgspec.structs.replace(operation(kind="reset"), status="succeeded")]
+    assert kfctl("node", "remove", "w1", "--replace-with=w2", "--yes").exit_code == 0
+    assert [(asked.host, asked.pool) for asked in fake.requests("CreateToken")] == [("", "gpu"), ("w2", "disk")]
 
 
 @pytest.mark.parametrize("ttl", ["0s", "5", "h", "-3h", "1h5"])

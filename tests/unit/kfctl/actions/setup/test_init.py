@@ -175,6 +175,20 @@ async def test_the_password_of_a_bmc_is_sent_as_a_file(
     assert [each.content for each in fake.requests("StoreFile")] == [b"hunter2\n"]
 
 
+async def test_init_creates_a_token_for_each_pool_of_the_listed_hosts(
+    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
+) -> None:
+    path = tmp_path / "pools.yaml"
+    path.write_text(
+        "{apiVersion: kubefort.dev/v1, kind: Cluster, nodePools: [{name: gpu}], hosts: ["
+        "{name: cp1, role: control-plane}, {name: w1, role: worker}, "
+        "{name: g1, role: worker, pool: gpu}, {name: g2, role: worker, pool: gpu}]}"
+    )
+    await init(dataclasses.replace(options, cluster_file=path), 30, "text")
+    invitations = fake.requests("CreateToken")[1:3]
+    assert [(asked.pool, asked.uses) for asked in invitations] == [("", 1), ("gpu", 2)]
+
+
 async def test_init_on_a_finished_cluster_changes_nothing(
     host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
 ) -> None:
