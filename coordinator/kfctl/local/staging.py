@@ -12,6 +12,7 @@ import stat
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 
+import click
 from kubefort.errors import KubefortError, describe
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.system import paths, untrusted_files
@@ -19,6 +20,7 @@ from kubefort.system import paths, untrusted_files
 from kfctl.api.client import Client
 from kfctl.cli import contexts
 from kfctl.local import this_host
+from kfctl.output.formatting import size
 
 CHUNK = 2 << 20
 
@@ -60,6 +62,9 @@ async def readable(
     if not names or await _leader_can_read(client, directory, names):
         yield directory
         return
+    if contexts.is_remote():  # over a slow link, a bundle takes minutes
+        total_bytes = sum((directory / name).stat().st_size for name in names)
+        click.echo(f"Uploading {size(total_bytes)} from {directory} to the coordinator.", err=True)
     # A repeated command uses the same path, and so continues the same operation.
     # This is not the node name, because a laptop's name need not be a valid one.
     upload_id = hashlib.sha256(os.fsencode(f"{socket.gethostname()}{directory}")).hexdigest()[:16]

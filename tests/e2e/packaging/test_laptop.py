@@ -184,6 +184,7 @@ def test_upgrade_with_a_bundle_from_the_laptop(laptop: Laptop, clusters: Cluster
     def upgrade(name: str) -> None:
         result = laptop.kfctl("--context", name, "upgrade", "apply", CURRENT, "--bundle=bundle", "--yes")
         assert result.stderr.startswith(f"Cluster: {name}\n")
+        assert "Uploading" in result.stderr
         assert checks.kubelets(clusters[name]) == {CURRENT}
         assert json.loads(laptop.kfctl("--context", name, "version", "-o", "json").stdout)["kubernetes"] == CURRENT
 
