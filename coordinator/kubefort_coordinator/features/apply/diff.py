@@ -142,6 +142,8 @@ def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[s
         host = hosts.get(entry.name)
         if host is None:
             command = f"run `kfctl token create --role {entry.role}` to get the join command"
+            if entry.pool:
+                command = f"run `kfctl token create --pool {entry.pool}` to get the join command"
             yield f"hosts: {entry.name} has not joined the cluster yet: {command}"
         elif host.role != entry.role:
             command = f"run `kfctl node remove {entry.name}` and rejoin"
@@ -347,6 +349,7 @@ def _plan_configure(
         removed_sans=removed_sans,
         node_pools=node_pools,
         host_pools=host_pools,
+        enrolled={host.name: host.enrolled for host in members if host.name in host_pools},
     )
     if arguments != ConfigureArguments():
         plan.operations.append(("configure", arguments))

@@ -89,6 +89,12 @@ def _require_no_removal_from_pool(host: HostRecord, change: NodeChange) -> None:
 
 
 def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
+    """Raise like `check_change`, and Refused for the removal of a label or a taint that comes from a pool."""
+    check_change(arguments, coordinator)
+    _require_no_removal_from_pool(coordinator.records.require_host(arguments.host), arguments.change)
+
+
+def check_change(arguments: LabelArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput for an invalid change, and Refused for a host that has not joined or a role label."""
     drain.require_staying(arguments.host, coordinator)
     change = arguments.change
@@ -98,7 +104,6 @@ def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("; ".join(problems), "write labels like disk=ssd and taints like dedicated=db:NoSchedule")
     if not labels and not change.taints and not change.untaint:
         raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
-    _require_no_removal_from_pool(coordinator.records.require_host(arguments.host), change)
     taint_keys = {taint.key for taint in change.taints}
     taint_keys.update(removal.partition(":")[0] for removal in change.untaint)  # each is KEY or KEY:EFFECT
     if out_of_service.KEY in taint_keys and coordinator.records.require_host(arguments.host).power.fence:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.node_pools import node_labels, node_taints
@@ -22,6 +22,14 @@ from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import HostRecord, PoolLeftovers
+from kubefort_coordinator.features.nodes.labels import node_write
+
+
+class NodeChanges(NamedTuple):
+    """The changes to the hosts' own labels and taints, by host name."""
+
+    before_rollout: dict[str, NodeChange]
+    after_rollout: dict[str, NodeChange]
 
 
 def with_new_pools(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
@@ -32,12 +40,15 @@ def with_new_pools(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
 
 
 def with_affected_hosts(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
-    """Add to `host_pools` the members that stay in their pool, but do not have its new settings."""
-    if arguments.node_pools is None:
-        return arguments
-    new = with_new_pools(arguments, coordinator.records.require_cluster().cluster)
-    affected = {host.name: host.pool_name for host in coordinator.hosts.members() if host.is_behind_pool(new)}
-    return replace(arguments, host_pools=affected | arguments.host_pools)
+    """Add to `host_pools` the members that stay in their pool but lack its new settings, and update `enrolled`."""
+    members = coordinator.hosts.members()
+    host_pools = arguments.host_pools
+    if arguments.node_pools is not None:
+        new = with_new_pools(arguments, coordinator.records.require_cluster().cluster)
+        affected = {host.name: host.pool_name for host in members if host.is_behind_pool(new)}
+        host_pools = affected | host_pools
+    enrolled = {host.name: host.enrolled for host in members if host.name in host_pools}
+    return replace(arguments, host_pools=host_pools, enrolled=enrolled)
 
 
 def wanted_pools(arguments: ConfigureArguments, coordinator: Coordinator) -> dict[str, NodePool | None]:
@@ -79,6 +90,54 @@ def _require_unused(pool_name: str, arguments: ConfigureArguments, coordinator: 
             f"cannot remove the pool {pool_name}: it has the join tokens {format_names(token_ids)}",
             f"run `kfctl token delete {token_ids[0]}`, and re-run the command",
         )
+
+
+def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> list[str]:
+    """Return a warning for each pool with files that hosts move into."""
+    newcomers_by_pool: dict[str, list[str]] = {}
+    for name, pool in wanted_pools(arguments, coordinator).items():
+        if pool is not None and pool.files and pool.name != coordinator.records.require_host(name).pool_name:
+            newcomers_by_pool.setdefault(pool.name, []).append(name)
+    advice = "a host picks its own name, so check the addresses with `kfctl nodes`"
+    return [
+        f"the files of the pool {pool_name} will go to {format_names(names)}; {advice}"
+        for pool_name, names in newcomers_by_pool.items()
+    ]
+
+
+def split_node_changes(arguments: ConfigureArguments, coordinator: Coordinator) -> NodeChanges:
+    """Decide when each change of `arguments.nodes` is made.
+
+    A host keeps its own label or taint until it has the pool that replaces it. Otherwise the Node would have neither
+    for the length of the rollout, and get the pods that the taint keeps away.
+    """
+    pools = wanted_pools(arguments, coordinator)
+    changes = NodeChanges(before_rollout={}, after_rollout={})
+    for name, change in arguments.nodes.items():
+        pool = pools.get(name)
+        if pool is None:
+            changes.before_rollout[name] = change
+            continue
+        replaced = _removals_replaced_by(pool, change)
+        rest = NodeChange(
+            labels={key: value for key, value in change.labels.items() if key not in replaced.labels},
+            taints=change.taints,
+            untaint=tuple(removal for removal in change.untaint if removal not in replaced.untaint),
+        )
+        if rest != NodeChange():
+            changes.before_rollout[name] = rest
+        if replaced != NodeChange() and name not in arguments.skipped:
+            changes.after_rollout[name] = replaced
+    return changes
+
+
+def _removals_replaced_by(pool: NodePool, change: NodeChange) -> NodeChange:
+    """Return the part of a change that removes labels and taints which the pool has too."""
+    taints_of_pool = {f"{taint.key}:{taint.effect}" for taint in pool.taints}
+    return NodeChange(
+        labels={key: None for key, value in change.labels.items() if value is None and key in pool.labels},
+        untaint=tuple(removal for removal in change.untaint if removal in taints_of_pool),
+    )
 
 
 def record_added_pools(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
@@ -138,6 +197,7 @@ class RecordPools(Phase):
     title: ClassVar[str] = "Record the node pools"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        await self._update_nodes_of_rejoining_hosts(coordinator)
         old = coordinator.records.require_cluster().cluster
         kept = self._removed_but_in_use(old, coordinator.records.hosts())
         new = replace(old, node_pools=(*self.pools, *kept))
@@ -148,11 +208,22 @@ class RecordPools(Phase):
                 if host.joined or host.pool is None:
                     continue
                 changes = host_changes(host, new.node_pool(host.pool.name))
-                if host.stage == "enrolled":  # its kubelet has not registered a Node
+                if host.stage == "enrolled":  # it has no Node, or that was updated above
                     changes.pop("pool_leftovers", None)
                 coordinator.publisher.update_host(host.name, **changes)
         stored_files.prune(coordinator)
         return Done("\n".join(f"the pool {pool.name} was not removed, because a host has joined it" for pool in kept))
+
+    async def _update_nodes_of_rejoining_hosts(self, coordinator: Coordinator) -> None:
+        """Update the Node of each host that has lost its state. Its join only adds labels and taints."""
+        new_pools = {pool.name: pool for pool in self.pools}
+        for host in coordinator.records.hosts():
+            pool = new_pools.get(host.pool_name, host.pool)
+            if host.stage != "enrolled" or pool == host.pool:
+                continue
+            kubernetes = coordinator.kubernetes()
+            if await kubernetes.get("Node", host.name) is not None:
+                await node_write(host.name, node_change(host, pool)).send(kubernetes)
 
     def _removed_but_in_use(self, cluster: Cluster, hosts: Iterable[HostRecord]) -> list[NodePool]:
         """Return the pools to remove that a host has entered since the operation was checked."""

@@ -100,7 +100,12 @@ def _has_unfinished_change(host: HostRecord) -> bool:
 
 def replan(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
     """Follow joins and removals, and drop the labels, kubelet settings and pools of the removed hosts."""
-    members = {host.name for host in coordinator.hosts.members()}
+    # A host picks its own name, so one that has taken the name of a removed host must not get that host's pool.
+    members = {
+        host.name
+        for host in coordinator.hosts.members()
+        if host.enrolled == arguments.enrolled.get(host.name, host.enrolled)
+    }
     nodes = {name: change for name, change in arguments.nodes.items() if name in members}
     kubelets = {name: kubelet for name, kubelet in arguments.kubelets.items() if name in members}
     host_pools = {name: pool for name, pool in arguments.host_pools.items() if name in members}
@@ -134,7 +139,7 @@ def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator,
     if fields.get("bgp"):
         planned.append(CheckBgp(arguments=arguments))
 
-    for name, change in arguments.nodes.items():
+    for name, change in node_pools.split_node_changes(arguments, coordinator).before_rollout.items():
         planned.append(LabelNode(name, change))
     if arguments.cert_sans:
         planned.append(AddCertSANs(names=arguments.cert_sans))
@@ -152,6 +157,8 @@ def _host_phases(arguments: ConfigureArguments, coordinator: Coordinator) -> lis
     planned = list(_rollout_phases(arguments, coordinator, rollout_hosts))
     if files_only_hosts:
         planned.append(WriteFiles(hosts=tuple(files_only_hosts), fields=arguments.fields))
+    for name, change in node_pools.split_node_changes(arguments, coordinator).after_rollout.items():
+        planned.append(LabelNode(name, change))
     return planned
 
 
@@ -386,7 +393,7 @@ def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
 def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Return the warnings about the rollout, if the change needs one."""
     if arguments.components or arguments.kubelets or arguments.host_pools or _fields_that_change(arguments, "rollout"):
-        return rollout.warnings(arguments, coordinator)
+        return (*rollout.warnings(arguments, coordinator), *node_pools.warnings(arguments, coordinator))
     return ()
 
 

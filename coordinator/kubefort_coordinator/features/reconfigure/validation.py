@@ -32,7 +32,8 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
     """
     old = coordinator.records.require_bootstrapped_cluster().cluster
     for name, change in arguments.nodes.items():
-        labels.check(LabelArguments(name, change), coordinator)
+        # These remove only a host's own labels and taints. On a resume, it may have the same ones from its pool.
+        labels.check_change(LabelArguments(name, change), coordinator)
     rollout.check(arguments, coordinator)
     node_pools.check(arguments, coordinator)
 

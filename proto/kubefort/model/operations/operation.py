@@ -192,6 +192,7 @@ class ConfigureArguments(RolloutOptions, frozen=True):
         removed_sans: SANs to take out of the API server certificates.
         node_pools: The pools that replace those of the cluster, or None if they stay.
         host_pools: Host name → the name of its pool, or "" for none, for each host that moves or whose pool changes.
+        enrolled: Host name → when it enrolled, for the hosts of `host_pools`. A later host of that name is not meant.
     """
 
     components: dict[str, ComponentSettings] = {}
@@ -203,6 +204,7 @@ class ConfigureArguments(RolloutOptions, frozen=True):
     removed_sans: tuple[str, ...] = ()
     node_pools: tuple[NodePool, ...] | None = None
     host_pools: dict[str, str] = {}
+    enrolled: dict[str, float] = {}
 
 
 class LoadBalancerArguments(RolloutOptions, frozen=True):

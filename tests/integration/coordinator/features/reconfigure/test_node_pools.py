@@ -14,6 +14,7 @@ from kubefort.kubeadm.node_pools import POOL_LABEL
 from kubefort.model import document
 from kubefort.model.operations.operation import (
     ApplyArguments,
+    ConfigureArguments,
     GateSettings,
     LabelArguments,
     NodeArguments,
@@ -33,6 +34,8 @@ from kubefort_coordinator.core.operations import bootstrap
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.apply import planner, view
 from kubefort_coordinator.features.nodes import labels
+from kubefort_coordinator.features.reconfigure import node_pools
+from kubefort_coordinator.features.reconfigure.settings import OPERATION_TYPE
 
 from tests.support.coordinator.faults import crashing, reporting
 from tests.support.coordinator.operators import add_operator, status_of
@@ -80,6 +83,26 @@ async def join(running: Running, name: str, pool: str = "") -> None:
     assert (await running.end(answer.operation_id)).status == "succeeded"
 
 
+async def resume(running: Running, operation_id: str) -> None:
+    async with running.world.control() as stub:
+        await stub.ResumeOperation(wire.ResumeOperationRequest(id=operation_id))
+    ended = await running.end(operation_id)
+    assert (ended.status, ended.error) == ("succeeded", "")
+
+
+async def stop_at(running: Running, name: str, settings: dict[str, Any]) -> str:
+    """Apply settings that fail on one host, and return the ID of the paused operation. A retry would succeed."""
+    failing = running.world.host_named(name)
+    healthy = failing.fault
+    before = running.world.coordinator.publisher.spec(name).cluster.kubelet
+    failing.fault = crashing("kubelet", lambda spec: spec.cluster.kubelet != before)
+    async with reporting(running.world):
+        paused = await run(running, *plan(running, settings).operations[0])
+    assert paused.status == "paused"
+    failing.fault = healthy
+    return paused.id
+
+
 def record(running: Running, name: str) -> HostRecord:
     return running.world.coordinator.records.require_host(name)
 
@@ -112,6 +135,7 @@ async def empty(running: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
         return api.nodes[name]
 
     monkeypatch.setattr(type(running.fakes.kubernetes), "patch_node", patch_node)
+    monkeypatch.setattr(startup, "CRASH_LOOP_S", 0.0)
     await running.bootstrap((FIRST,))
     return running
 
@@ -237,24 +261,71 @@ async def test_skipped_host_keeps_its_pool_and_its_file_until_the_next_apply(poo
     assert (max_pods(pools, "gpu-2"), plan(pools, {}).operations) == (40, ())
 
 
-async def test_failed_host_is_reverted_and_a_host_that_joins_meanwhile_is_included(
-    pools: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(startup, "CRASH_LOOP_S", 0.0)
-    failing = pools.world.host_named("gpu-1")
-    healthy = failing.fault
-    failing.fault = crashing("kubelet", lambda spec: spec.cluster.kubelet["maxPods"] == 40)
-    changed = {"nodePools": [{**GPU, "labels": {}, "kubelet": {"maxPods": 40}}, DISK]}
-    async with reporting(pools.world):
-        paused = await run(pools, *plan(pools, changed).operations[0])
-        assert (paused.status, max_pods(pools, "gpu-1"), on_node(pools, "gpu-1")[0]["card"]) == ("paused", 30, "a")
-        await join(pools, "gpu-3", "gpu")
-        failing.fault = healthy
-        async with pools.world.control() as stub:
-            await stub.ResumeOperation(wire.ResumeOperationRequest(id=paused.id))
-        assert (await pools.end(paused.id)).status == "succeeded"
+async def test_failed_host_is_reverted_and_a_host_that_joins_meanwhile_is_included(pools: Running) -> None:
+    paused = await stop_at(pools, "gpu-1", {"nodePools": [{**GPU, "labels": {}, "kubelet": {"maxPods": 40}}, DISK]})
+    assert (max_pods(pools, "gpu-1"), on_node(pools, "gpu-1")[0]["card"]) == (30, "a")
+    await join(pools, "gpu-3", "gpu")
+    await resume(pools, paused)
     for name in ("gpu-1", "gpu-2", "gpu-3"):
         assert (max_pods(pools, name), on_node(pools, name)[0]) == (40, {POOL_LABEL: "gpu"})
+
+
+async def test_name_in_a_queued_move_selects_no_pool(pools: Running) -> None:
+    ((kind, queued),) = plan(pools, {"hosts": [worker("plain-1", pool="gpu"), worker("disk-1", pool="gpu")]}).operations
+    assert (await run(pools, "reset", ResetArguments("plain-1"))).status == "succeeded"
+    await pools.world.host_named("plain-1").stop()
+    await join(pools, "plain-1")
+    assert isinstance(queued, ConfigureArguments)
+    # The engine replans a queued operation when its turn comes.
+    replanned = OPERATION_TYPE.replanning.replan(queued, pools.world.coordinator)
+    assert (await run(pools, kind, replanned)).status == "succeeded"
+    assert (record(pools, "plain-1").pool_name, record(pools, "disk-1").pool_name) == ("", "gpu")
+
+
+async def test_hosts_keep_their_taints_while_they_trade_them_for_those_of_a_pool(empty: Running) -> None:
+    names = ("gpu-1", "gpu-2")
+    for name in names:
+        await join(empty, name)
+    await apply(empty, {"hosts": [worker(name, labels={"card": "a", "x": ""}, taints=[GPU_TAINT]) for name in names]})
+    moved = {"nodePools": [GPU], "hosts": [worker(name, pool="gpu", labels={}, taints=[]) for name in names]}
+    paused = await stop_at(empty, "gpu-2", moved)
+    assert on_node(empty, "gpu-2") == ({"card": "a"}, ["gpu"])
+    await resume(empty, paused)
+    for name in names:
+        assert on_node(empty, name) == ({"card": "a", POOL_LABEL: "gpu"}, ["gpu"])
+    assert plan(empty, moved).operations == ()
+
+
+async def test_skipped_host_keeps_the_taint_that_its_new_pool_would_give_it(pools: Running) -> None:
+    await apply(pools, {"hosts": [worker("plain-1", taints=[GPU_TAINT])]})
+    await apply(pools, {"hosts": [worker("plain-1", pool="gpu", taints=[])]}, skipped=("plain-1",))
+    assert on_node(pools, "plain-1") == ({}, ["gpu"])
+
+
+async def test_rollout_resumes_after_it_has_removed_a_label_that_hid_the_pools(pools: Running) -> None:
+    await apply(pools, {"hosts": [worker("gpu-2", labels={"card": "own"})]})
+    paused = await stop_at(pools, "plain-1", {"kubelet": {"maxPods": 50}, "hosts": [worker("gpu-2", labels={})]})
+    await resume(pools, paused)
+    assert on_node(pools, "gpu-2")[0]["card"] == "a"
+
+
+async def test_node_of_a_host_that_must_rejoin_loses_what_its_pool_no_longer_has(pools: Running) -> None:
+    # This is the record of a host that has enrolled again with an empty disk.
+    pools.world.coordinator.publisher.update_host("gpu-2", stage="enrolled", joined=False)
+    await apply(pools, {"nodePools": [{**GPU, "labels": {}, "taints": []}, DISK]})
+    assert on_node(pools, "gpu-2") == ({POOL_LABEL: "gpu"}, [])
+
+
+async def test_plan_names_the_hosts_that_get_files_and_the_token_for_a_missing_host(pools: Running) -> None:
+    coordinator = pools.world.coordinator
+    changed = {"nodePools": [{**GPU, "labels": {}}, DISK], "hosts": [worker("plain-1", pool="gpu")]}
+    ((_, move),) = plan(pools, changed).operations
+    assert isinstance(move, ConfigureArguments)
+    assert [warning.partition(";")[0] for warning in node_pools.warnings(move, coordinator)] == [
+        "the files of the pool gpu will go to plain-1"
+    ]
+    with pytest.raises(InvalidInput, match="token create --pool gpu"):
+        plan(pools, {"hosts": [worker("gpu-9", pool="gpu")]})
 
 
 async def test_host_that_has_only_enrolled_gets_the_new_settings(empty: Running) -> None:
