@@ -7,11 +7,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.lab.paths import build_once, cache
 from tests.lab.shell import run
+from tests.support.ansible import installed
 from tests.support.netns.star import Namespace
-
-VERSION = "2.19.15"
 
 # sshd requires /run/sshd, which only its service creates.
 _SSHD = "mount -t tmpfs none /run && mkdir /run/sshd && exec /usr/sbin/sshd -D -e -f {config}"
@@ -21,17 +19,6 @@ _PLAYBOOK = """\
   tasks:
     - ansible.builtin.copy: {{src: "{source}", dest: "{{{{ root }}}}{path}", mode: "0644"}}
 """
-
-
-def installed() -> Path:
-    """Return a virtual environment with ansible-core. It is created once."""
-
-    def install(target: Path) -> None:
-        run(sys.executable, "-m", "venv", "--without-pip", target)
-        pip = (sys.executable, "-m", "pip", "--python", target / "bin/python")
-        run(*pip, "install", "--quiet", f"ansible-core=={VERSION}", timeout=600)
-
-    return build_once(cache() / f"ansible-core-{VERSION}-py{sys.version_info.minor}", install)
 
 
 class Ansible:

@@ -81,7 +81,7 @@ def follow(operator: Operator, images: Mapping[str, str]) -> None:
         return True
 
     operator.first.run("mkdir", DIRECTORY)
-    for manifest in EXAMPLES.iterdir():
+    for manifest in EXAMPLES.glob("*.yaml"):
         text = manifest.read_text()
         for name, official in IMAGES.items():
             text = text.replace(official, images[name])

@@ -9,7 +9,7 @@ from kubefort.pki.identity import SERVER_NAME
 from tests.lab import applications, artifacts
 from tests.support.cluster.first_application import EXAMPLES, IMAGES, NEEDS_ADDONS, PAGE, Step, steps
 
-MANIFESTS = {path.name: path.read_text() for path in EXAMPLES.iterdir()}
+MANIFESTS = {path.name: path.read_text() for path in EXAMPLES.glob("*.yaml")}
 
 
 def test_the_journey_runs_every_command_but_the_check_of_the_add_ons() -> None:
