@@ -150,7 +150,7 @@ def command_lines() -> Iterator[set[bytes]]:
     stop = threading.Event()
 
     def collect() -> None:
-        while not stop.wait(0.25):
+        while not stop.wait(0.5):
             for process in filter(str.isdigit, os.listdir("/proc")):
                 with contextlib.suppress(OSError), open(f"/proc/{process}/cmdline", "rb") as file:
                     seen.add(file.read().replace(b"\0", b" "))
