@@ -15,9 +15,9 @@ async def select_hosts(
 ) -> tuple[str, ...]:
     """Return the hosts that match a selector and, if there are any, `names`. Without a selector, return `names`.
 
-    A selector matches only hosts that have `role` and run `component`, if those are given. The coordinator gets names,
-    so it authorizes and journals exactly these hosts. Raises InvalidInput if none matches, because no names would
-    mean all hosts.
+    A selector matches only hosts that are nodes, and that have `role` and run `component`, if those are given. The
+    coordinator gets names, so it authorizes and journals exactly these hosts. Raises InvalidInput if none matches,
+    because no names would mean all hosts.
     """
     if selector is None:
         return names
@@ -27,7 +27,9 @@ async def select_hosts(
     async with connect(config) as client:
         overview = await client.overview(query)
     require_found(overview)
-    selected = [host.name for host in overview.hosts if component is None or component in host.run_modes]
+    # The coordinator refuses the whole rollout if one of its hosts is not a node, as after a join that has failed.
+    nodes = [host for host in overview.hosts if host.stage == "node"]
+    selected = [host.name for host in nodes if component is None or component in host.run_modes]
     if not selected:
         subject = f"{role} host" if role else "host"
         if component:

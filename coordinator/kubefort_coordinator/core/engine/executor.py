@@ -176,7 +176,8 @@ class Executor:
         if not are_all_hosts_removed:
             arguments = kind.admission.resolve(arguments, self._coordinator)
             kind.admission.check(arguments, self._coordinator)
-        state = replace(record.state, warnings=kind.preview.warnings(arguments, self._coordinator))
+        warnings = kind.preview.warnings(arguments, self._coordinator)
+        state = replace(record.state, warnings=(*warnings, *node_zones.warnings(arguments, self._coordinator)))
         self.start(kind, arguments, state, record.request)
 
     def _plan_phases(self, kind: OperationType[Any], record: OperationRecord) -> tuple[Phase, ...]:

@@ -16,7 +16,7 @@ from kubefort.model.text import printable_lines
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import journal, queue
+from kubefort_coordinator.core.engine import journal, node_zones, queue
 from kubefort_coordinator.core.engine.conflicts import ConflictResolver
 from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, require_kind
@@ -80,6 +80,8 @@ class Runner:
                 return self.state(identical.state.id)
             if self._is_resumed_by_request(kind, identical):
                 return self._resume_for_request(identical, arguments, preempts)
+        elif identical is not None:
+            arguments = self._with_kept_zones(kind, identical, arguments)
 
         kind.admission.check(arguments, coordinator)
         if kind.admission.is_satisfied(arguments, coordinator):
@@ -92,7 +94,7 @@ class Runner:
             status="running",
             phases=(),
             created=coordinator.clock(),
-            warnings=kind.preview.warnings(arguments, coordinator),
+            warnings=(*kind.preview.warnings(arguments, coordinator), *node_zones.warnings(arguments, coordinator)),
             requested_by=requested_by,
         )
         if dry_run:
@@ -105,6 +107,13 @@ class Runner:
             queue.drop_outdated(coordinator)
             journal.prune(self._records)
         return self.state(state.id)
+
+    def _with_kept_zones(self, kind: OperationType[Any], record: OperationRecord, arguments: Document) -> Document:
+        """Return the arguments for a dry run, with the zones of the identical operation if it would be continued."""
+        is_continued = record.state.status == "running" or self._is_resumed_by_request(kind, record)
+        if not is_continued or not isinstance(arguments, RolloutOptions):
+            return arguments
+        return replace(arguments, zones=journal.arguments_of(record, type(arguments)).zones)
 
     def _is_resumed_by_request(self, kind: OperationType[Any], record: OperationRecord) -> bool:
         """Return whether a request that is identical to this operation resumes it, instead of starting a new one."""

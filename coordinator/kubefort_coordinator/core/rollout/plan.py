@@ -431,7 +431,7 @@ def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = 
     return msgspec.structs.replace(
         options,
         hosts=ordered,
-        zones=node_zones.around(coordinator, ordered),
+        zones=node_zones.around(coordinator, ordered, options.zones),
         groups=_expand_patterns(options.groups, workers),
         skipped=tuple(dict.fromkeys((*options.skipped, *unreachable))),
         skip_unreachable=False,

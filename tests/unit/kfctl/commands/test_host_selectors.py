@@ -79,6 +79,13 @@ def test_a_selector_chooses_the_hosts_of_a_rollout(
     assert started(fake)["hosts"] == expected
 
 
+def test_a_selector_leaves_out_a_host_whose_join_has_stopped(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+    joining = replace(HOST, name="new", role="worker", labels={"n": "7"}, stage="enrolled")
+    fake.overview = replace(FINE, hosts=(*fake.overview.hosts, joining))
+    assert kfctl("node", "reboot", "-l", "n=7", "--dry-run").exit_code == 0
+    assert started(fake)["hosts"] == ["w7"]
+
+
 @pytest.mark.parametrize("selector", ["n=99", "", "n in 7"])
 @pytest.mark.parametrize("command", ["node reboot", "restart kubelet", "certs renew", "self-upgrade 0.2.0"])
 def test_a_selector_without_a_match_starts_nothing(

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 from typing import Any
+from unittest import mock
 
 import pytest
-from kubefort.errors import InvalidInput, Unavailable
+from kubefort.errors import InvalidInput, TimedOut, Unavailable
 from kubefort.kubeadm.names import ZONE
 from kubefort.model.operations.operation import RestartArguments, RolloutOptions, Split
 from kubefort.model.settings.cluster import NodePool, RebootSchedule
 from kubefort_coordinator.core import rollout
+from kubefort_coordinator.core.clients.kubernetes import http
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.features.reboot import schedule
@@ -103,6 +107,18 @@ async def test_a_repeated_request_attaches_after_a_zone_has_changed(fleet: Fleet
     assert fleet.runner.begin("restart", RestartArguments("kubelet")).id == first.id
 
 
+async def test_the_dry_run_of_a_repeated_request_has_the_zones_that_its_operation_keeps(fleet: Fleet) -> None:
+    join(fleet, "x1 x2")
+    arguments = RestartArguments("kubelet", max_unavailable="100%")
+    first = fleet.runner.begin("restart", arguments)
+    fleet.runner.abort(first.id)
+    fleet.coordinator.publisher.update_host("x1", labels={ZONE: "a"})
+    plan = fleet.runner.begin("restart", arguments, dry_run=True)
+    resumed = fleet.runner.begin("restart", arguments)
+    assert resumed.id == first.id
+    assert [phase.title for phase in plan.phases] == [phase.title for phase in resumed.phases]
+
+
 class Api:
     """Lists nodes with these zones, unless it has an `outage`."""
 
@@ -130,6 +146,48 @@ async def test_the_label_of_a_node_counts_and_is_remembered_while_the_api_is_dow
     api.outage = outage
     await node_zones.refresh(fleet.coordinator)
     assert resolved(fleet).zones == {"a": ("a1",), "z" * 63: ("a2",), "": ("x1",)}
+
+
+async def test_a_server_that_hangs_leaves_time_for_the_next(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def request(context: object, server: str, *_: object, timeout: float, **options: object) -> http.Response:
+        if server == "https://hangs":
+            await asyncio.sleep(timeout)
+            raise TimedOut("no answer")
+        nodes = {"metadata": {}, "items": [{"metadata": {"name": "x1", "labels": {ZONE: "a"}}}]}
+        return http.Response(200, json.dumps(nodes).encode())
+
+    join(fleet, "x1 x2")
+    monkeypatch.setattr(http, "request", request)
+    monkeypatch.setattr(http, "client_context", mock.Mock())
+    api = KubernetesClient(["https://hangs", "https://answers"], b"", b"", b"")
+    monkeypatch.setattr(fleet.coordinator, "kubernetes", lambda: api)
+    await node_zones.refresh(fleet.coordinator)
+    assert resolved(fleet).zones == {"a": ("x1",), "": ("x2",)}
+
+
+@pytest.mark.parametrize(("max_unavailable", "is_warned"), [("2", True), ("1", False)])
+async def test_the_plan_warns_while_the_zones_cannot_be_read(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, max_unavailable: str, is_warned: bool
+) -> None:
+    async def warns() -> bool:
+        await node_zones.refresh(fleet.coordinator)
+        plan = fleet.runner.begin("restart", RestartArguments("kubelet", max_unavailable=max_unavailable), dry_run=True)
+        return any("zones" in warning for warning in plan.warnings)
+
+    join(fleet, "x1 x2")
+    api = Api()
+    monkeypatch.setattr(fleet.coordinator, "kubernetes", lambda: api)
+    api.outage = "refuses"
+    assert await warns() == is_warned
+    api.outage = None
+    assert not await warns()
+
+
+async def test_a_rollout_that_begins_again_keeps_its_zones_if_the_coordinator_has_read_none(fleet: Fleet) -> None:
+    join(fleet, "x1 x2 x3")
+    assert resolved(fleet, zones={"a": ("x1", "x2")}).zones == {"a": ("x1", "x2"), "": ("x3",)}
+    fleet.coordinator.memory(node_zones.NodeZones).by_worker = {}
+    assert resolved(fleet, zones={"a": ("x1", "x2")}).zones == {}
 
 
 async def test_a_selector_chooses_a_group_by_the_labels_in_the_records(fleet: Fleet) -> None:
