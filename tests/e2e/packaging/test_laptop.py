@@ -1,6 +1,6 @@
 """A user without root operates two clusters from outside, with only kfctl's wheel and its dependencies. Run in order.
 
-The laptop is the machine that runs the tests. Its user is nobody, who has a new home directory and virtual environment.
+The laptop is the machine that runs the tests. Its user lacks root, and has a new home and virtual environment.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tests.support.kfctl.wheel import build_wheel, install_wheel
 
 pytestmark = pytest.mark.timeout(1800)
 
-USER = pwd.getpwnam("nobody")
+USER = pwd.getpwuid(65534)  # the unprivileged user of every distribution
 HOSTS = {"prod": "cp1", "staging": "cp2"}
 """Cluster -> its only host."""
 Clusters = dict[str, Operator]

@@ -38,7 +38,7 @@ from tests.support.kfctl.overviews import FINE
 from tests.support.kfctl.wheel import build_wheel, install_wheel
 from tests.support.paths import REPOSITORY
 
-NOBODY = 65534
+UNPRIVILEGED_ID = 65534
 REQUIRED_ARGUMENTS = {"join": "10.0.0.1 --token t --ca-cert-hash h", "backup": "file"}
 LONG_RUNNING = r"dashboard|events -f|--follow|--watch|shutdown .*--yes|address reconnect"
 """The examples that wait for Ctrl-C, for hosts to power off, or for an address outside this machine."""
@@ -59,7 +59,7 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True)
 class Laptop:
-    """A user without root, and without any program in PATH. `installation` has the environment and laptop.py."""
+    """A user without root, and without any binary in PATH. `installation` has the environment and laptop.py."""
 
     installation: Path
     home: Path
@@ -74,8 +74,8 @@ class Laptop:
             text=True,
             cwd=self.home,
             env={"HOME": str(self.home), "PATH": str(self.home), "KUBEFORT_CONFIG": str(self.home / "kfctl.json")},
-            user=NOBODY,
-            group=NOBODY,
+            user=UNPRIVILEGED_ID,
+            group=UNPRIVILEGED_ID,
             extra_groups=[],
         )
 
@@ -107,7 +107,7 @@ def installation() -> Iterator[Path]:
         install_wheel(build_wheel(directory), directory / "venv")
         shutil.copy(laptop.__file__, directory)
         run("chmod", "-R", "a+rX", directory)
-        run("chown", "-R", str(NOBODY), directory / "venv/lib")  # so that Python can keep its bytecode
+        run("chown", "-R", str(UNPRIVILEGED_ID), directory / "venv/lib")  # so that Python can keep its bytecode
         yield directory
 
 
@@ -123,7 +123,7 @@ def user(request: pytest.FixtureRequest, installation: Path, fake: FakeCoordinat
     with Running(fake) as coordinator:
         credentials.save(home / "kfctl.json", coordinator.operator())
         for path in (home, home / "kfctl.json"):
-            os.chown(path, NOBODY, NOBODY)
+            os.chown(path, UNPRIVILEGED_ID, UNPRIVILEGED_ID)
         yield Laptop(installation, home, request.param)
 
 
@@ -144,7 +144,9 @@ def source_flags(site: Site) -> str:
 
 
 def test_the_script_runs_and_the_daemons_are_absent(installation: Path) -> None:
-    subprocess.run([installation / "venv/bin/kfctl", "version", "--client"], check=True, user=NOBODY, env={}, cwd="/")
+    subprocess.run(
+        [installation / "venv/bin/kfctl", "version", "--client"], check=True, user=UNPRIVILEGED_ID, env={}, cwd="/"
+    )
     (packages,) = installation.glob("venv/lib/*/site-packages")
     assert [path.name for path in packages.glob("kubefort*")] == ["kubefort"]
     installed = {path.name for path in packages.iterdir()}

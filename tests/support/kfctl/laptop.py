@@ -33,7 +33,7 @@ LINUX_ONLY = {
     r"|TCP_(KEEPIDLE|USER_TIMEOUT|QUICKACK|CORK)",
     "signal": r"SIGRT.*|SIGPWR|sigtimedwait|sigwaitinfo|pidfd_send_signal",
     "time": r"CLOCK_(BOOTTIME|TAI)",
-    "fcntl": r"F_[GS]ETPIPE_SZ|F_.*SEAL.*",
+    "fcntl": r"F_[GS]ETPIPE_SZ|F_.*SEAL.*",  # glossary: allow
 }
 """Module → a pattern for the attributes that it lacks on macOS."""
 

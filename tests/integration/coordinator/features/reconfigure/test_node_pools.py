@@ -276,7 +276,7 @@ async def test_name_in_a_queued_move_selects_no_pool(pools: Running) -> None:
     await pools.world.host_named("plain-1").stop()
     await join(pools, "plain-1")
     assert isinstance(queued, ConfigureArguments)
-    # The engine replans a queued operation when its turn comes.
+    # The engine replans a queued operation when it starts.
     replanned = OPERATION_TYPE.replanning.replan(queued, pools.world.coordinator)
     assert (await run(pools, kind, replanned)).status == "succeeded"
     assert (record(pools, "plain-1").pool_name, record(pools, "disk-1").pool_name) == ("", "gpu")

@@ -139,7 +139,7 @@ async def test_the_label_of_a_node_counts_and_is_remembered_while_the_api_is_dow
     fleet: Fleet, monkeypatch: pytest.MonkeyPatch, outage: str
 ) -> None:
     join(fleet, "a1 a2 x1")
-    api = Api(a2="z" * 100, stranger="s")
+    api = Api(a2="z" * 100, unknown="s")
     monkeypatch.setattr(fleet.coordinator, "kubernetes", lambda: api)
     monkeypatch.setattr(node_zones, "READ_S", 0.0)
     await node_zones.refresh(fleet.coordinator)
