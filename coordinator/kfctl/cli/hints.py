@@ -19,10 +19,9 @@ if TYPE_CHECKING:
     from kubefort.model.reports.health import Finding
 
 # A suggested command starts a line, or follows a backtick, a colon, or an operator of the shell.
-_COMMAND = re.compile(r"(?:^ *|`|: +|&& |; |\| )kfctl (?=(?P<words>[a-z][^`\n]{0,999})(?P<rest>.{0,12}))", re.MULTILINE)
-# In "on HOST: kfctl ..." and "`kfctl ...` on a host", the reader goes to a host, where root needs no flag.
-_HOST_BEFORE = re.compile(r" *on \S+: ")
-_HOST_AFTER = re.compile(r"` (as root|on) ")
+_COMMAND = re.compile(r"(?:^ *|`|: +|&& |; |\| )kfctl (?=(?P<words>[a-z][^`\n]{0,999}))", re.MULTILINE)
+# A Fix for a host is printed as "on HOST: kfctl ...". Root needs no flag there.
+_HOST_PREFIX = re.compile(r" *on \S+: ")
 
 
 def with_cluster(text: str) -> str:
@@ -33,7 +32,7 @@ def with_cluster(text: str) -> str:
 
     def add_flag(match: re.Match[str]) -> str:
         line_start = text.rfind("\n", 0, match.start()) + 1
-        is_for_a_host = _HOST_BEFORE.match(text, line_start) or _HOST_AFTER.match(match["rest"])
+        is_for_a_host = _HOST_PREFIX.match(text, line_start)
         if is_for_a_host or not _calls_coordinator(match["words"].split()):
             return match[0]
         return f"{match[0]}{shlex.join(flag)} "

@@ -245,7 +245,7 @@ def test_getting_access_overwrites_no_context(directory: Path, flag: str, comman
         ("To proceed, run: kfctl upgrade apply v1", "To proceed, run: kfctl --context prod upgrade apply v1"),
         ("Note: kfctl runs on w1", None),
         ("run `kfctl reset`, or `kfctl bundle create v1`", None),
-        ("run `kfctl doctor` as root on a control-plane host", None),
+        ("run `kfctl join` as root on the host", None),
         ("on cp1: kfctl restore", None),
     ],
 )
