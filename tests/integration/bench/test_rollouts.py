@@ -31,7 +31,13 @@ def test_the_last_ready_pod_stays_when_a_paused_reboot_is_run_again_with_other_f
 
 
 def test_a_version_whose_pods_crash_after_they_were_ready_reaches_one_worker_and_is_rolled_back(tmp_path: Path) -> None:
-    history = run_without_offence("crashes-after-start", tmp_path)
+    history = cluster.run(CASES["crashes-after-start"], tmp_path)
+    verdict = judge(history)
+    # A crashing pod may be ready at the moment of the rollback's plan, which then rightly warns about that pod.
+    # Whether the pod is still ready at its drain is chance.
+    chance_warning = ("false_alarms", history.runs[-1].planned)
+    offences = [offence for offence in verdict.offences if (offence.figure, offence.time) != chance_warning]
+    assert not offences, report.describe(tmp_path, history, verdict)
     assert [run.status == "succeeded" for run in history.runs] == [False, True]
     assert changes(history) == [("cp1", "upgrade"), ("w1", "upgrade"), ("w1", "rollback"), ("cp1", "rollback")]
 

@@ -81,7 +81,7 @@ async def test_hosts_show_their_pool(browser: Browser, tmp_path: Path) -> None:
             await tab.verdict("healthy")
             await tab.page.keyboard.press("2")
             await tab.shows("tr:has-text('w4'):has-text('gpu')")
-            await tab.page.get_by_role("link", name="w4", exact=True).click()
+            await tab.page.locator("tr:has-text('gpu')").get_by_role("link", name="w4", exact=True).click()
             await tab.shows("section[aria-label=w4] dd:text-is('gpu')")
 
 
