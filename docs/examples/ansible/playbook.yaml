@@ -10,9 +10,15 @@
       ansible.builtin.stat: {path: /var/lib/kubefort/spec.json, get_checksum: false}
       register: enrolment
 
+    - name: Check whether the first host is enrolled  # --limit can leave it out of the task above
+      ansible.builtin.stat: {path: /var/lib/kubefort/spec.json, get_checksum: false}
+      delegate_to: "{{ kubefort_first_host }}"
+      run_once: true
+      register: first_enrolment
+
     - name: Refuse to create a second cluster
       ansible.builtin.assert:
-        that: hostvars[kubefort_first_host].enrolment.stat.exists | default(true)
+        that: first_enrolment.stat.exists
         fail_msg: This host is in a cluster, but {{ kubefort_first_host }} is not. Correct kubefort_first_host.
       when: enrolment.stat.exists
       any_errors_fatal: true
@@ -59,7 +65,7 @@
           when: not enrolment.stat.exists and inventory_hostname != kubefort_first_host
             or stages.get(node) != 'node' or last_join != 'succeeded'
           ansible.builtin.command:
-            argv: "{{ ['kfctl', 'token', 'create', '--role', host_role, '-o', 'json'] + token_flags }}"
+            argv: "{{ ['kfctl', 'token', 'create', '--role', host_role, '--ttl', '2h', '-o', 'json'] + token_flags }}"
           delegate_to: "{{ kubefort_first_host }}"
           no_log: true
           register: new_token
