@@ -59,6 +59,16 @@ def test_selectors_choose_the_hosts_and_the_canaries(site: Site) -> None:
     assert worker_batches(site, "restart") == [("w004",), ("w001",), ("w002",)]
 
 
+@pytest.mark.parametrize("command", [("restart", "kubelet"), ("node", "reboot")])
+def test_the_plan_warns_if_the_selector_leaves_out_every_canary(site: Site, command: tuple[str, ...]) -> None:
+    site.simulation.command("node", "label", "w001", "disk=hdd")
+    site.simulation.loop.run_for(30.0)
+    with_canary = site.plan(*command, "-l", "disk=hdd", "--canary", "w001,w002")
+    without_canary = site.plan(*command, "-l", "disk=hdd", "--canary", "w002")
+    (warning,) = set(without_canary["warnings"]) - set(with_canary["warnings"])
+    assert "w002" in warning
+
+
 def test_the_judge_notices_a_batch_that_spans_zones_or_takes_a_whole_one(site: Site) -> None:
     site.cordon(["w001", "w003"], True)
     assert site.cluster.zone_violations == 0

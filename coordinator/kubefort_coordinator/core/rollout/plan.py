@@ -532,7 +532,7 @@ def _check_gate_settings(gate: GateSettings, coordinator: Coordinator) -> None:
 
 
 def warnings(options: RolloutOptions, coordinator: Coordinator) -> tuple[str, ...]:
-    """Name the workers that the rollout skips, and the unreachable hosts that it will wait for."""
+    """Name the workers that the rollout skips, the unreachable hosts that it will wait for, and unused canaries."""
     skipped = set(options.skipped)
     session = coordinator.sessions.session
     lines = [f"unreachable and skipped: {format_names(options.skipped)}"] if skipped else []
@@ -543,4 +543,8 @@ def warnings(options: RolloutOptions, coordinator: Coordinator) -> tuple[str, ..
         )
     if absent:
         lines.append(f"unreachable: {format_names(absent)}; to skip unreachable workers, pass --on-unreachable=skip")
+    changed_hosts = set(options.hosts) - skipped
+    if options.groups and changed_hosts.isdisjoint(options.groups[0]):
+        canaries = format_names(options.groups[0])
+        lines.append(f"the rollout has no canary and no soak, because it does not change {canaries}; choose another")
     return tuple(lines)
