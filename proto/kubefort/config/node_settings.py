@@ -152,7 +152,7 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
         pool_problems = _kubelet_problems(with_pool(cluster, pool), on_worker=True)
         own_problems = [problem for problem in pool_problems if problem not in common_problems]
         yield from below(f"nodePools[{index}].kubelet", own_problems)
-        yield from below(f"nodePools[{index}]", _pool_flag_problems(cluster, pool))
+        yield from below(f"nodePools[{index}]", _pool_flag_problems(pool))
         inherited_problems += own_problems
 
     for index, host in enumerate(hosts):
@@ -167,14 +167,11 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
         yield ConfigProblem(f"components.{PROXY}.runMode", message)
 
 
-def _pool_flag_problems(cluster: Cluster, pool: NodePool) -> Iterator[ConfigProblem]:
+def _pool_flag_problems(pool: NodePool) -> Iterator[ConfigProblem]:
     """Yield the kubelet flags that a pool cannot have."""
     yield from below("kubeletExtraArgs", _fixed_path_problems(pool.kubelet_extra_args))
     if flag_values(pool.kubelet_extra_args.get("hostname-override")):
         yield ConfigProblem("kubeletExtraArgs.hostname-override", _NODE_NAME_MESSAGE)
-    if pool.taints and "register-with-taints" in with_pool(cluster, pool).component("kubelet").extra_args:
-        message = "the kubelet's flag register-with-taints would let nodes register without these; remove the flag"
-        yield ConfigProblem("taints", message)
 
 
 def _host_problems(

@@ -18,6 +18,7 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm import kubelet as settings
 from kubefort.kubeadm.addresses import endpoint, local_api, node_api
 from kubefort.kubeadm.certificates import KUBELET_SERVING, KUBELET_SERVING_CRT, certificate
+from kubefort.kubeadm.node_pools import POOL_LABEL
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.settings.cluster import FlagValue, Taint, arguments, flag_values
 from kubefort.model.versions import ROLE_KEY
@@ -108,13 +109,33 @@ def flags(context: Context) -> dict[str, FlagValue]:
         defaults["pod-infra-container-image"] = context.image("pause")
     taints = _taints(context)
     if taints:
-        defaults["register-with-taints"] = ",".join(f"{taint.key}={taint.value}:{taint.effect}" for taint in taints)
+        defaults["register-with-taints"] = _taints_flag(taints)
     combined = {**defaults, **context.spec.cluster.component("kubelet").extra_args}
     if node.registration_labels:
         labels = [f"{key}={value}" for key, value in sorted(node.registration_labels.items())]
         operators_labels = filter(None, flag_values(combined.get("node-labels")))
         combined["node-labels"] = ",".join((*operators_labels, *labels))
+    is_in_pool = POOL_LABEL in node.registration_labels
+    if is_in_pool and taints:
+        # The operator's flag must not let the node register without the taints of its pool.
+        combined["register-with-taints"] = _taints_flag(taints, flag_values(combined["register-with-taints"]))
     return combined
+
+
+def _taints_flag(taints: tuple[Taint, ...], operators_values: tuple[str, ...] = ()) -> str:
+    """Return the value of --register-with-taints, with the taints from the operator's own values of that flag.
+
+    The API server rejects two taints with the same key and effect, so the operator's replaces the other.
+    """
+    entries = [f"{taint.key}={taint.value}:{taint.effect}" for taint in taints]
+    for value in operators_values:
+        entries += filter(None, value.split(","))
+    by_key_and_effect = {}
+    for entry in entries:
+        key_and_value, _, effect = entry.partition(":")
+        key = key_and_value.partition("=")[0]
+        by_key_and_effect[key, effect] = entry
+    return ",".join(by_key_and_effect.values())
 
 
 def _taints(context: Context) -> tuple[Taint, ...]:

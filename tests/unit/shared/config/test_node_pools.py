@@ -16,7 +16,6 @@ from kubefort.model.settings.removed_flags import REMOVED_FLAGS, in_version, unk
 
 VERSION = "v1.36.2"
 FILE = {"path": "/etc/a", "content": ""}
-TAINT = {"key": "gpu", "effect": "NoSchedule"}
 
 
 def cluster_with(pool: dict[str, Any], **settings: Any) -> Cluster:
@@ -39,7 +38,6 @@ def error_paths(cluster: Cluster, *hosts: HostEntry) -> list[str]:
         ({"kubeletExtraArgs": {"image-gc-high-threshold": "many"}}, "kubeletExtraArgs.image-gc-high-threshold"),
         ({"kubeletExtraArgs": {"hostname-override": "a"}}, "kubeletExtraArgs.hostname-override"),
         ({"kubeletExtraArgs": {"root-dir": "/data"}}, "kubeletExtraArgs.root-dir"),
-        ({"taints": [TAINT], "kubeletExtraArgs": {"register-with-taints": "a=:NoSchedule"}}, "taints"),
         ({"files": [{**FILE, "path": "/etc/kubernetes/pki/ca.key"}]}, "files[0].path"),
         ({"files": [{**FILE, "path": "/etc/a/b"}]}, "files[0].path"),
         ({"files": [{**FILE, "components": ["etcd"]}]}, "files[0].components"),

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from kubefort.kubeadm.node_pools import POOL_LABEL
 from kubefort.model.hosts.spec import Node
 from kubefort.model.settings.cluster import ComponentSettings, Taint
 from kubefort_agent.core.components.component import Context
@@ -72,6 +73,22 @@ def test_node_registers_with_the_labels_of_its_pool_and_those_in_the_operators_f
     assert flags(make_context("v1.36.2", node))["node-labels"] == "card=a"
     components = {"kubelet": ComponentSettings(extra_args={"node-labels": "flag=1"})}
     assert flags(make_context("v1.36.2", node, components=components))["node-labels"] == "flag=1,card=a"
+
+
+@pytest.mark.parametrize(
+    ("flag", "expected"),
+    [
+        ("own=1:NoExecute", "gpu=yes:NoSchedule,own=1:NoExecute"),
+        ("gpu:NoSchedule,gpu=no:NoExecute", "gpu:NoSchedule,gpu=no:NoExecute"),
+        ("", "gpu=yes:NoSchedule"),
+        (None, "gpu=yes:NoSchedule"),
+    ],
+)
+def test_operators_flag_adds_to_the_taints_of_a_pool(flag: str | None, expected: str) -> None:
+    taint = Taint("gpu", "NoSchedule", value="yes")
+    node = Node("w2", "10.30.0.22", "worker", taints=(taint,), registration_labels={POOL_LABEL: "gpu"})
+    components = {"kubelet": ComponentSettings(extra_args={"register-with-taints": flag})}
+    assert flags(make_context("v1.36.2", node, components=components))["register-with-taints"] == expected
 
 
 def test_control_plane_that_runs_workloads_registers_without_a_taint() -> None:
