@@ -11,7 +11,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.node_pools import with_pool
 from kubefort.model.operations.operation import ConfigureArguments, LabelArguments
-from kubefort.model.settings.cluster import Cluster, HostKubelet
+from kubefort.model.settings.cluster import WORKER, Cluster, HostKubelet
 from kubefort.model.settings.removed_flags import unknown
 
 from kubefort_coordinator.core import rollout
@@ -34,7 +34,7 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
     for name, change in arguments.nodes.items():
         # These remove only a host's own labels and taints. On a resume, it may have the same ones from its pool.
         labels.check_change(LabelArguments(name, change), coordinator)
-    rollout.check(arguments, coordinator)
+    rollout.check(_without_unaffected_workers(arguments, coordinator), coordinator)
     node_pools.check(arguments, coordinator)
 
     new = requested(arguments, old)
@@ -61,6 +61,16 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
     )
     require_known_flags(only_changed_components, coordinator.bundles)
     _require_accepted_config_files(coordinator, old, new)
+
+
+def _without_unaffected_workers(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
+    """Leave out of `hosts` the workers that a change of only pools does not touch, so that they may be paused."""
+    changes_pools = arguments.node_pools is not None or bool(arguments.host_pools)
+    if not changes_pools or arguments.components or arguments.fields:
+        return arguments
+    workers = {host.name for host in coordinator.hosts.members() if host.role == WORKER}
+    unaffected = workers.difference(arguments.host_pools, arguments.kubelets, arguments.nodes)
+    return msgspec.structs.replace(arguments, hosts=tuple(name for name in arguments.hosts if name not in unaffected))
 
 
 def _cluster_errors(coordinator: Coordinator, new: Cluster) -> list[str]:
