@@ -72,8 +72,8 @@ def check_passwords(record: ClusterRecord, token: TokenRecord, name: str, record
 def check_pool(record: ClusterRecord, token: TokenRecord, name: str, records: Records) -> None:
     """Raise Refused unless a new host may join the pool of its token, or no pool if the token has none.
 
-    A host picks its own name, so the name never selects a pool. The entry that the bootstrap has for the name can only
-    refuse a token for another pool.
+    A host picks its own name, so the name never selects a pool. The entry that the bootstrap has for the name, and
+    the pool of a removed host that had it, can only refuse a token for another pool.
     """
     entry = record.entry(name)
     if entry is not None and not record.bootstrapped and entry.pool != token.pool:
@@ -83,6 +83,7 @@ def check_pool(record: ClusterRecord, token: TokenRecord, name: str, records: Re
             f"but this token is for {_describe_pool(token.pool)}",
             f"run `kfctl token create` with {flag}, then run the command that it prints",
         )
+    _check_name_not_reserved(record, token, name)
     if not token.pool:
         return
     if record.cluster.node_pool(token.pool) is None:
@@ -99,6 +100,25 @@ def check_pool(record: ClusterRecord, token: TokenRecord, name: str, records: Re
             "and this token was not created by an admin",
             f"ask an admin to run `kfctl token create --pool {token.pool}`, then run the command that it prints",
         )
+
+
+def _check_name_not_reserved(record: ClusterRecord, token: TokenRecord, name: str) -> None:
+    """Raise Refused if a pool reserves the name, unless the token is for that pool or is bound to the name.
+
+    cluster.yaml may still list the name in that pool, and the next `kfctl apply` would then move the new host into it.
+    An apply that omits the name does not release it, because a file need not list every host.
+    """
+    pool = record.cluster.node_pool(record.labels_and_taints_of(name).pool)
+    if pool is None or not record.bootstrapped:
+        return
+    # Only an admin can create a token for a control-plane host, or one that is bound to a name.
+    if token.pool == pool.name or token.host == name or token.role == CONTROL_PLANE:
+        return
+    raise Refused(
+        f"the name {name} is reserved for the pool {pool.name}, but this token is for {_describe_pool(token.pool)}",
+        f"run `kfctl token create --pool {pool.name}`, then run the command that it prints; to join outside that pool, "
+        f"take {name} out of it in cluster.yaml and create the token with --host {name}",
+    )
 
 
 def check_same_pool(token: TokenRecord, host: HostRecord) -> None:

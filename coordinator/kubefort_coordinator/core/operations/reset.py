@@ -280,6 +280,7 @@ class DeleteHost(Phase):
     """Delete the host and its credentials from the coordinator state. With the last host, delete the cluster too.
 
     The host's labels and taints are kept for its `successor`, or for the host itself in case it rejoins.
+    Its pool reserves both names.
     """
 
     successor: str | None = None
@@ -318,7 +319,7 @@ class DeleteHost(Phase):
         coordinator.events.record(self.host, "HostRemoved", f"{self.host} was removed")
 
     def _keep_labels_and_taints(self, coordinator: Coordinator, host: HostRecord) -> None:
-        """Store the host's labels and taints for the next join, unless that would get the same ones anyway."""
+        """Store the host's labels, taints and pool for the next join, unless that would get the same ones anyway."""
         record = coordinator.records.cluster()
         if record is None:
             return
@@ -329,13 +330,17 @@ class DeleteHost(Phase):
             for name, metadata in record.node_metadata.items()
             if name != recipient and coordinator.records.host(name) is None
         }
-        by_default = msgspec.structs.replace(record, node_metadata=node_metadata).labels_and_taints_of(recipient)
-        of_host = LabelsAndTaints(host.labels, host.taints, host.untainted)
-        if of_host != by_default:
+        defaults = msgspec.structs.replace(record, node_metadata={})
+        # cluster.yaml may still list a replaced host in its pool, so that name is reserved as well as the successor's.
+        kept = {self.host: msgspec.structs.replace(defaults.labels_and_taints_of(self.host), pool=host.pool_name)}
+        kept[recipient] = LabelsAndTaints(host.labels, host.taints, host.untainted, pool=host.pool_name)
+        for name, metadata in kept.items():
+            if metadata == defaults.labels_and_taints_of(name):
+                continue
             if len(node_metadata) >= LABELS_KEPT:
-                oldest = min(node_metadata, key=lambda name: node_metadata[name].removed)
+                oldest = min(node_metadata, key=lambda kept_name: node_metadata[kept_name].removed)
                 del node_metadata[oldest]
-            node_metadata[recipient] = msgspec.structs.replace(of_host, removed=coordinator.clock())
+            node_metadata[name] = msgspec.structs.replace(metadata, removed=coordinator.clock())
         coordinator.publisher.update_cluster(node_metadata=node_metadata)
 
 

@@ -458,10 +458,10 @@ def _new_host_record(coordinator: Coordinator, lost: list[HostRecord], request: 
 
 
 def _labels_and_taints_of(hosts: list[HostRecord]) -> dict[str, LabelsAndTaints]:
-    """Return the labels and taints of the hosts that have any, to apply when a host of that name joins again."""
+    """Return the labels, taints and pools of the hosts that have any, for when a host of that name joins again."""
     by_name = {}
     for host in hosts:
-        metadata = LabelsAndTaints(host.labels, host.taints, host.untainted)
+        metadata = LabelsAndTaints(host.labels, host.taints, host.untainted, pool=host.pool_name)
         if metadata != LabelsAndTaints():
             by_name[host.name] = metadata
     return by_name

@@ -180,12 +180,14 @@ class LabelsAndTaints(Document, frozen=True):
     """The labels and taints that an operator sets on a node.
 
     `removed` is when the host that had them was removed, in seconds since 1970, or 0 if that is unknown.
+    `pool` is the node pool for which the host's name is reserved, or "". It puts no host into that pool.
     """
 
     labels: dict[str, str] = {}
     taints: tuple[Taint, ...] = ()
     untainted: bool = False
     removed: float = 0.0
+    pool: str = ""
 
 
 class PoolLeftovers(Document, frozen=True):
@@ -329,13 +331,13 @@ class ClusterRecord(Document, frozen=True):
         return () if self.bootstrapped else self.expected
 
     def labels_and_taints_of(self, name: str) -> LabelsAndTaints:
-        """Return the labels and taints that a host's node gets when it joins."""
+        """Return the labels and taints that a host's node gets when it joins, and the pool that reserves its name."""
         if name in self.node_metadata:
             return self.node_metadata[name]
         entry = self.entry(name)
         if entry is None:
             return LabelsAndTaints()
-        return LabelsAndTaints(entry.labels, entry.taints)
+        return LabelsAndTaints(entry.labels, entry.taints, pool=entry.pool)
 
     def entry(self, name: str) -> HostEntry | None:
         """Return the operator's entry for a host, or None."""

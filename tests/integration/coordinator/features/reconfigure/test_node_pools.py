@@ -31,6 +31,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.checks import startup
 from kubefort_coordinator.core.engine.planner import Steps
 from kubefort_coordinator.core.operations import bootstrap
+from kubefort_coordinator.core.operations.reset import DeleteHost
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.apply import planner, view
 from kubefort_coordinator.features.nodes import labels
@@ -360,13 +361,62 @@ async def test_name_in_the_bootstrap_selects_no_pool(running: Running) -> None:
 
 async def test_name_of_a_removed_host_selects_no_pool_and_a_readmitted_host_keeps_its_own(pools: Running) -> None:
     assert (await run(pools, "reset", ResetArguments("gpu-1"))).status == "succeeded"
-    await pools.world.host("gpu-1").enrol(await token(pools))
+    await pools.world.host("gpu-1").enrol(await token(pools, host="gpu-1"))
     assert (record(pools, "gpu-1").pool, record(pools, "gpu-1").node_labels) == (None, {})
 
     host = pools.world.host_named("gpu-2")
     assert await status_of(host.enrol(await token(pools, "disk", host="gpu-2"))) is DENIED
     await host.enrol(await token(pools, host="gpu-2"))
     assert record(pools, "gpu-2").pool_name == "gpu"
+
+
+async def test_name_of_a_removed_host_is_reserved_for_its_pool(pools: Running) -> None:
+    listed = {"hosts": [worker("gpu-1", pool="gpu")]}
+    assert (await run(pools, "reset", ResetArguments("gpu-1"))).status == "succeeded"
+    await pools.world.host_named("gpu-1").stop()
+    await apply(pools, {"hosts": [worker("plain-1", pool="disk")]})  # another file may still list gpu-1
+    unknown_host = pools.world.host("gpu-1")
+    for pool in ("", "disk"):
+        assert await status_of(unknown_host.enrol(await token(pools, pool))) is DENIED
+    with pytest.raises(InvalidInput):
+        plan(pools, listed)
+    await join(pools, "gpu-1", "gpu")
+    assert plan(pools, listed).operations == ()
+
+
+async def test_names_of_a_replaced_host_and_of_its_successor_are_reserved(pools: Running) -> None:
+    await pools.world.host_named("gpu-1").stop()
+    await DeleteHost("gpu-1", successor="gpu-3").run(pools.world.coordinator)
+    for name in ("gpu-1", "gpu-3"):
+        assert await status_of(pools.world.host(name).enrol(await token(pools))) is DENIED
+    await pools.world.host("gpu-3").enrol(await token(pools, "gpu", host="gpu-3"))
+    assert record(pools, "gpu-3").pool_name == "gpu"
+
+
+async def test_name_from_the_bootstrap_is_reserved_until_its_host_or_its_pool_is_taken_out(pools: Running) -> None:
+    entries = [HostEntry(name, "worker", pool="gpu") for name in ("gpu-1", "gpu-9")]
+    pools.world.coordinator.publisher.update_cluster(expected=(FIRST, *entries, HostEntry("old", "worker", pool="old")))
+    assert await status_of(pools.world.host("gpu-9").enrol(await token(pools))) is DENIED
+    await apply(pools, {"hosts": [worker("gpu-1", pool="")]})
+    assert (await run(pools, "reset", ResetArguments("gpu-1"))).status == "succeeded"
+    await pools.world.host_named("gpu-1").stop()
+    for name in ("gpu-1", "old"):
+        await join(pools, name)
+
+
+async def test_paused_worker_blocks_only_a_change_that_reaches_it(pools: Running) -> None:
+    coordinator = pools.world.coordinator
+    coordinator.publisher.update_host("disk-1", paused_until=coordinator.clock() + 3600)
+    changed = {"nodePools": [{**GPU, "kubelet": {"maxPods": 40}}, DISK]}
+    for settings in (
+        {**changed, "kubelet": {"maxPods": 50}},
+        {"nodePools": [GPU, {**DISK, "labels": {}}]},
+        {"hosts": [worker("disk-1", pool="gpu")]},
+    ):
+        with pytest.raises(Refused):
+            plan(pools, settings)
+    await apply(pools, changed)
+    assert max_pods(pools, "gpu-1") == 40
 
 
 async def test_pool_with_files_needs_an_admins_token(empty: Running) -> None:
