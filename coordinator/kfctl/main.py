@@ -82,8 +82,7 @@ def _choose_configuration(ctx: click.Context) -> None:
     if chosen is None:
         return
     ctx.obj = chosen.path  # commands receive it with click.pass_obj
-    all_commands = tuple(name for section in SECTIONS.values() for name in section)
-    root.with_resource(contexts.using(chosen._replace(commands=all_commands)))
+    root.with_resource(contexts.using(chosen))
     changes_cluster = "dry_run" in ctx.params and command not in contexts.FOR_NEW_ACCESS  # see options.mutating
     if changes_cluster and chosen.is_one_of_several:
         click.echo(f"Cluster: {chosen.label}", err=True)

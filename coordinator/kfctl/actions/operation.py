@@ -13,7 +13,6 @@ from kubefort.model.operations.operation import D, Loss, OperationState, Plan, w
 from kubefort.model.reports.fleet import NO_HOSTS
 
 from kfctl.api.client import Client, connect
-from kfctl.cli import hints
 from kfctl.cli.options import Output, confirm
 from kfctl.output import losses
 from kfctl.output.formatting import echo_json
@@ -117,7 +116,7 @@ async def _confirm_and_start(
 def _print_warnings(warnings: Sequence[str], skip: Collection[str] = ()) -> None:
     for warning in warnings:
         if warning not in skip:
-            hints.echo(f"Warning: {warning}.", err=True)
+            click.echo(f"Warning: {warning}.", err=True)
 
 
 async def try_dry_run(dry_run: Awaitable[Plan], *, yes: bool) -> Plan | None:
@@ -134,7 +133,7 @@ async def try_dry_run(dry_run: Awaitable[Plan], *, yes: bool) -> Plan | None:
         if not yes:
             raise
         if not isinstance(error, InvalidInput):  # the real request reports invalid input
-            hints.echo(f"Warning: cannot list what the operation will lose: {error.message}.", err=True)
+            click.echo(f"Warning: cannot list what the operation will lose: {error.message}.", err=True)
         return None
 
 
@@ -160,9 +159,9 @@ def ask_once(arguments: D, question: str, lost: Sequence[Loss]) -> D:
 def assume_yes(arguments: D, lost: Sequence[Loss]) -> D:
     """List the losses without asking. Return the request with its drains confirmed as far as --yes covers them."""
     for section in losses.sections(lost):
-        hints.echo(section, err=True)
+        click.echo(section, err=True)
     if warning := losses.not_covered_by_yes(lost):
-        hints.echo(warning, err=True)
+        click.echo(warning, err=True)
     return with_confirmation(arguments, lost, answered=False)
 
 
@@ -173,9 +172,9 @@ def print_dry_run(operation: OperationState, output: Output) -> None:
         return
     click.echo("\n  ".join(["Dry run. These steps would run:", *(phase.title for phase in operation.phases)]))
     for warning in operation.warnings:
-        hints.echo(f"Warning: {warning}.")
+        click.echo(f"Warning: {warning}.")
     for section in losses.sections(operation.losses):
-        hints.echo(section)
+        click.echo(section)
 
 
 def _done_message(operation: OperationState) -> str:

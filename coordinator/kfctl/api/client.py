@@ -169,7 +169,6 @@ class Client:
         answer = await self._fetch_trust()
         if answer is None:
             return
-        _warn_about_other_version(answer.version)
         updated = credentials.with_coordinators(self.operator, answer.coordinators, self._config)
         updated = await renewal.follow_rotation(updated, answer.trust, self.renew, self._config)
         if updated != self.operator:
@@ -177,13 +176,18 @@ class Client:
             self._open(updated)
             await self._fetch_trust()  # tells the coordinator that the new key is saved
 
-    async def _fetch_trust(self) -> fleet_pb2.GetTrustResponse | None:
+    async def check_version(self, timeout: float | None = None) -> None:
+        """Warn if the coordinator has another version, for a client that `connect` did not create. Never raises."""
+        await self._fetch_trust(timeout)
+
+    async def _fetch_trust(self, timeout: float | None = None) -> fleet_pb2.GetTrustResponse | None:
         try:
             answer: fleet_pb2.GetTrustResponse = await FleetServiceStub(self._channel).GetTrust(
-                fleet_pb2.GetTrustRequest(), timeout=TRUST_TIMEOUT_S
+                fleet_pb2.GetTrustRequest(), timeout=timeout or TRUST_TIMEOUT_S
             )
         except grpc.aio.AioRpcError:
             return None  # the command itself reports why the coordinator cannot be used
+        _warn_about_other_version(answer.version)
         return answer
 
     async def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
@@ -355,9 +359,11 @@ class Client:
     async def record_backup(self, receipt: bytes) -> None:
         await self._call(self._stub.RecordBackup, wire.RecordBackupRequest(receipt=receipt))
 
-    async def add_bundle(self, directory: str, initial_keys: tuple[str, ...] = ()) -> wire.AddBundleResponse:
+    async def add_bundle(
+        self, directory: str, initial_keys: tuple[str, ...] = (), *, keep_addons: bool = False
+    ) -> wire.AddBundleResponse:
         """Add a bundle. `directory` is an absolute path on the leader's host."""
-        request = wire.AddBundleRequest(directory=directory, initial_keys=initial_keys)
+        request = wire.AddBundleRequest(directory=directory, initial_keys=initial_keys, keep_addons=keep_addons)
         return await self._call(self._stub.AddBundle, request, timeout=COPY_TIMEOUT_S)
 
     async def cluster_file(self) -> document.Object:

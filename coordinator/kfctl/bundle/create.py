@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import os
 import re
 import shutil
@@ -26,7 +25,9 @@ from kubefort.model.releases.bundle import (
     Architecture,
     BundleArtifact,
     Manifest,
+    merge_addons,
     read_manifest,
+    unique_image_name,
 )
 from kubefort.model.settings.addons import HELM
 from kubefort.model.settings.cluster import Cluster
@@ -254,29 +255,10 @@ def _refuse_changed_releases(contents: BundleContents, base: Manifest) -> None:
 
 def _copy_addons_of_base(bundle: _Bundle, base: _BaseBundle, artifacts: list[BundleArtifact]) -> list[BundleArtifact]:
     """Copy the add-ons' files from a bundle of another Kubernetes version. Return them after `artifacts`."""
-    by_key = {_artifact_key(artifact): artifact for artifact in artifacts}
-    for original in base.manifest.artifacts:
-        if not original.addons:
-            continue
-        key = _artifact_key(original)
-        if key not in by_key:
-            by_key[key] = bundle.copy(base.directory, original, _with_unique_name(original))
-        # Record which add-ons need the file, also if the new bundle has it already.
-        by_key[key] = msgspec.structs.replace(by_key[key], addons=original.addons)
-    return list(by_key.values())
-
-
-def _artifact_key(artifact: BundleArtifact) -> tuple[str, str]:
-    """Return what identifies an artifact across bundles: an image's reference, or another file's name."""
-    return artifact.kind, artifact.ref or artifact.name
-
-
-def _with_unique_name(artifact: BundleArtifact) -> BundleArtifact:
-    """Rename an image of another bundle, because a short name such as "pause" belongs to the new version's image."""
-    if artifact.kind != "image":
-        return artifact
-    name = _unique_name(Reference.parse(artifact.ref))
-    return msgspec.structs.replace(artifact, name=name, file=f"images/{name}.tar")
+    merged = merge_addons(artifacts, base.manifest)
+    for copy, original in merged.originals.items():
+        bundle.copy(base.directory, original, copy)
+    return list(merged.artifacts)
 
 
 def _download_addons(
@@ -307,7 +289,7 @@ def _download_addons(
             all_artifacts.append(bundle.chart(name, path))
     for image in needed.images:
         if str(image) not in present_images:
-            all_artifacts.append(bundle.image(image, _unique_name(image)))
+            all_artifacts.append(bundle.image(image, unique_image_name(str(image))))
     return [msgspec.structs.replace(artifact, addons=_addons_using(artifact, needed)) for artifact in all_artifacts]
 
 
@@ -367,12 +349,8 @@ def image_names(wanted: Sequence[Reference], present: Sequence[BundleArtifact]) 
         elif namesakes:
             names[namesakes[0]] = balancer
     for image in new_images:
-        names.setdefault(image, _unique_name(image))
+        names.setdefault(image, unique_image_name(str(image)))
     return names
-
-
-def _unique_name(image: Reference) -> str:
-    return f"{image.name[:40]}-{hashlib.sha256(str(image).encode()).hexdigest()[:12]}"
 
 
 def _find_checksum(checksums: str, name: str) -> str | None:

@@ -54,7 +54,7 @@ FOR_NEW_ACCESS = frozenset({"operator accept", "operator request"})
 _SUFFIX = ".json"
 # No upper case, because the file system of a Mac ignores case.
 _NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
-_CHOOSE_HINT = f"run `kfctl --context NAME COMMAND`, or set {CONTEXT_VARIABLE}"
+CHOOSE_HINT = f"run `kfctl --context NAME COMMAND`, or set {CONTEXT_VARIABLE}"
 
 
 class ConfigFlags(NamedTuple):
@@ -71,14 +71,12 @@ class ChosenConfig(NamedTuple):
         context: The name of the context, or None for any other file.
         is_remote: The files, services and disks of this machine say nothing about the cluster.
         is_one_of_several: kfctl could also reach another cluster from here, so the output must say which one it means.
-        commands: The names of all commands, by which a hint is told from a sentence about kfctl.
     """
 
     path: Path
     context: str | None = None
     is_remote: bool = False
     is_one_of_several: bool = False
-    commands: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -156,6 +154,8 @@ def choose(flags: ConfigFlags, command: str, parameters: Mapping[str, object]) -
     """Return the configuration for a command, such as "node drain", or None if it needs none. Raises KubefortError."""
     if command in WITHOUT_CLUSTER or (command == "version" and parameters["only_client"]):
         return None
+    if command == "version" and _requested_path(flags) is None and path_without_flags() is None:
+        return None  # kfctl's own version needs no cluster
     if command in FOR_NEW_ACCESS:
         return _for_new_access(flags)
     if command in ON_THIS_HOST:
@@ -165,6 +165,14 @@ def choose(flags: ConfigFlags, command: str, parameters: Mapping[str, object]) -
     if command == "restore" and parameters["source"]:
         return _for_this_host(flags, "restore BACKUP")
     return _for_cluster(flags)
+
+
+def path_without_flags() -> Path | None:
+    """Return the file that a command without --context or --kfctl-config uses, or None if it refuses to choose."""
+    try:
+        return _requested_path(ConfigFlags()) or _default_path(names())
+    except InvalidInput:
+        return None
 
 
 def require_local(command: str) -> None:
@@ -263,7 +271,7 @@ def _default_path(known: list[str]) -> Path:
     if _is_root_on_cluster_host() or not known:
         return paths.OPERATOR_CONFIG
     if len(known) > 1:
-        raise InvalidInput(f"cannot choose a cluster: found the contexts {', '.join(known)}", _CHOOSE_HINT)
+        raise InvalidInput(f"cannot choose a cluster: found the contexts {', '.join(known)}", CHOOSE_HINT)
     return _path_of(known[0])
 
 
@@ -272,7 +280,7 @@ def _default_new_path() -> Path:
         return paths.OPERATOR_CONFIG
     requested = _names_with(_SUFFIX + KEY_SUFFIX)
     if len(requested) > 1:
-        raise InvalidInput(f"cannot choose a cluster: found requests for {', '.join(requested)}", _CHOOSE_HINT)
+        raise InvalidInput(f"cannot choose a cluster: found requests for {', '.join(requested)}", CHOOSE_HINT)
     if requested:
         return _path_of(requested[0])
     if known := names():

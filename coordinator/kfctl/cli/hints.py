@@ -1,11 +1,12 @@
-"""Add the chosen cluster to the kfctl commands that kfctl suggests, so that a pasted command reaches the same one.
+"""Keep a suggested kfctl command on the cluster that it is about.
 
-Most hints come from the coordinator, which cannot know what this machine calls its cluster.
+Most hints come from the coordinator, which cannot know what this machine calls its cluster. Their text is never
+changed, because some are for a host. A fix says where it runs, and so can get the flag.
 """
 
 from __future__ import annotations
 
-import re
+import os
 import shlex
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -18,67 +19,59 @@ if TYPE_CHECKING:
     from kubefort.model.reports.fixes import Fix
     from kubefort.model.reports.health import Finding
 
-# A suggested command starts a line, or follows a backtick, a colon, or an operator of the shell.
-_COMMAND = re.compile(r"(?:^ *|`|: +|&& |; |\| )kfctl (?=(?P<words>[a-z][^`\n]{0,999}))", re.MULTILINE)
-# A Fix for a host is printed as "on HOST: kfctl ...". Root needs no flag there.
-_HOST_PREFIX = re.compile(r" *on \S+: ")
 
-
-def with_cluster(text: str) -> str:
-    """Return `text` with the flag that chooses the cluster in each kfctl command for this machine, if one is needed."""
-    flag = _flag()
-    if not flag:
-        return text
-
-    def add_flag(match: re.Match[str]) -> str:
-        line_start = text.rfind("\n", 0, match.start()) + 1
-        is_for_a_host = _HOST_PREFIX.match(text, line_start)
-        if is_for_a_host or not _calls_coordinator(match["words"].split()):
-            return match[0]
-        return f"{match[0]}{shlex.join(flag)} "
-
-    return _COMMAND.sub(add_flag, text)
-
-
-def echo(text: str, *, err: bool = False) -> None:
-    """Print text that may suggest a kfctl command. Do not use it for data, such as JSON, a file or a log."""
-    click.echo(with_cluster(text), err=err)
+def print_cluster_note(*, has_failed: bool) -> None:
+    """Say which flag a suggested command needs: after an error, or if it would reach another cluster without it."""
+    chosen = contexts.current()
+    if chosen is None or not chosen.flag:
+        return
+    default_path = contexts.path_without_flags()
+    if default_path == chosen.path:
+        return
+    command = shlex.join(("kfctl", *chosen.flag))
+    note = f"Note: on this machine, start any suggested kfctl command with `{command}`"
+    if default_path is not None and os.path.exists(default_path):
+        click.echo(f"{note}; without the flag, it uses {default_path}.", err=True)
+    elif has_failed:
+        click.echo(f"{note}.", err=True)
 
 
 def findings_with_cluster(findings: Iterable[Finding]) -> tuple[Finding, ...]:
     """Return the findings with fixes that name the cluster, for scripts that run them as well as for people."""
     from msgspec.structs import replace
 
-    if not _flag():
+    chosen = contexts.current()
+    if chosen is None or not chosen.flag:
         return tuple(findings)
     named = []
     for finding in findings:
-        fixes = tuple(map(_fix_with_cluster, finding.fixes))
-        named.append(replace(finding, message=with_cluster(finding.message), fixes=fixes))
+        fixes = tuple(_fix_with_flag(fix, chosen.flag) for fix in finding.fixes)
+        named.append(replace(finding, fixes=fixes))
     return tuple(named)
 
 
-def _fix_with_cluster(fix: Fix) -> Fix:
+def _fix_with_flag(fix: Fix, flag: tuple[str, ...]) -> Fix:
     from msgspec.structs import replace
 
-    if fix.host and fix.kind != "power-on":  # root runs it on that host
+    is_for_a_host = fix.host and fix.kind != "power-on"  # root needs no flag there
+    if is_for_a_host:
         return fix
-    if fix.arguments[:1] == ("kfctl",) and _calls_coordinator(list(fix.arguments[1:])):
-        arguments = ("kfctl", *_flag(), *fix.arguments[1:])
-    else:
-        arguments = tuple(map(with_cluster, fix.arguments))  # it may be a line for a shell
-    return replace(fix, arguments=arguments, description=with_cluster(fix.description))
+    if _calls_coordinator(fix.arguments):
+        return replace(fix, arguments=("kfctl", *flag, *fix.arguments[1:]))
+    if fix.arguments[:2] != ("sh", "-c"):
+        return fix
+    lines = []
+    for line in fix.arguments[2].splitlines():
+        if _calls_coordinator(tuple(line.split())):
+            lines.append(shlex.join(("kfctl", *flag)) + line.removeprefix("kfctl"))
+        else:
+            lines.append(line)
+    return replace(fix, arguments=("sh", "-c", "\n".join(lines)))
 
 
-def _flag() -> tuple[str, ...]:
-    chosen = contexts.current()
-    return chosen.flag if chosen is not None else ()
-
-
-def _calls_coordinator(words: list[str]) -> bool:
-    """Return whether the words after "kfctl" are a command that uses the chosen cluster."""
-    chosen = contexts.current()
-    if chosen is None or not words or words[0] not in chosen.commands:
+def _calls_coordinator(arguments: tuple[str, ...]) -> bool:
+    """Return whether the arguments are those of a kfctl command that uses the chosen cluster."""
+    if arguments[:1] != ("kfctl",) or "--local" in arguments:
         return False
-    names = {words[0], " ".join(words[:2])}
-    return "--local" not in words and names.isdisjoint(contexts.WITHOUT_CLUSTER | contexts.ON_THIS_HOST)
+    names = {" ".join(arguments[1:2]), " ".join(arguments[1:3])}
+    return names.isdisjoint(contexts.WITHOUT_CLUSTER | contexts.ON_THIS_HOST)

@@ -102,21 +102,26 @@ class LazyGroup(click.Group):
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand, and turn an error or Ctrl-C into a message and an exit code."""
+        has_failed = False
         try:
             return super().invoke(ctx)
         except KubefortError as error:
-            hints.echo(f"error: {printable_lines(error.message)}", err=True)
+            has_failed = True
+            click.echo(f"error: {printable_lines(error.message)}", err=True)
             for line in printable_lines(error.hint).splitlines():
-                hints.echo(f"  {line}", err=True)
-            ctx.exit(UNREACHABLE if isinstance(error, Unavailable) else FAILED)
+                click.echo(f"  {line}", err=True)
+            raise click.exceptions.Exit(UNREACHABLE if isinstance(error, Unavailable) else FAILED) from None
         except OSError as error:
             if error.errno == errno.EPIPE:  # The reader closed the pipe. Click exits silently.
                 raise
             click.echo(f"error: {error.filename or ctx.invoked_subcommand}: {error.strerror or error}", err=True)
-            ctx.exit(FAILED)
+            raise click.exceptions.Exit(FAILED) from None
         except KeyboardInterrupt:
-            hints.echo(f"\ninterrupted{self._interrupt_hint(ctx)}", err=True)
-            ctx.exit(INTERRUPTED)
+            has_failed = True
+            click.echo(f"\ninterrupted{self._interrupt_hint(ctx)}", err=True)
+            raise click.exceptions.Exit(INTERRUPTED) from None
+        finally:  # ctx.exit would have forgotten the chosen cluster by now
+            hints.print_cluster_note(has_failed=has_failed)
 
     def _interrupt_hint(self, ctx: click.Context) -> str:
         """Return the text to append to "interrupted". It is empty if the command leaves nothing running."""

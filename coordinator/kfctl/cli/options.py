@@ -10,8 +10,6 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 import click
 from kubefort.errors import Refused
 
-from kfctl.cli import hints
-
 F = TypeVar("F", bound=Callable[..., Any])
 T = TypeVar("T")
 Output = Literal["text", "json"]
@@ -129,7 +127,7 @@ def confirm(question: str) -> None:
 
     The prompt goes to standard error, because a script may be parsing standard output.
     """
-    click.echo(f"{hints.with_cluster(question)} [y/N]: ", nl=False, err=True)
+    click.echo(f"{question} [y/N]: ", nl=False, err=True)
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         raise Refused("aborted: not confirmed", "pass --yes to skip the prompt")
 

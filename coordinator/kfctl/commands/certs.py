@@ -11,7 +11,6 @@ from click.core import ParameterSource
 from kubefort.model.settings.keys import STEPS, Key
 from kubefort.model.settings.rollout_defaults import TOKEN_REFRESH_S
 
-from kfctl.cli import hints
 from kfctl.cli.options import (
     SKIP_PROMPT,
     Output,
@@ -79,7 +78,7 @@ def list_(config: Path, hosts: tuple[str, ...], output: Output) -> None:
     if output == "json":
         echo_json([{"host": host, "certificate": certificate} for host, certificate in certificates])
     else:
-        hints.echo(page(certificates, overview.time))
+        click.echo(page(certificates, overview.time))
 
 
 @command.command()
@@ -165,7 +164,7 @@ def csr(config: Path, output_dir: Path | None, output: Output) -> None:
     elif requests:
         rows = [(request.name, request.ca) for request in requests]
         click.echo(columns([("NAME", "CA"), *rows]))
-        hints.echo("\nSign these CSRs, keeping the requested extensions. Then run: kfctl certs import FILE...")
+        click.echo("\nSign these CSRs, keeping the requested extensions. Then run: kfctl certs import FILE...")
     else:
         click.echo("No pending CSRs.")
 

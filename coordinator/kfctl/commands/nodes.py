@@ -7,7 +7,6 @@ from typing import Any
 
 import click
 
-from kfctl.cli import hints
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
 from kfctl.cli.options import Output, output_option
 
@@ -47,4 +46,4 @@ def command(config: Path, /, output: Output, **selectors: Any) -> None:
     else:
         if overview.summary.hosts > SCREENFUL:
             click.echo(f"Hosts {counts(overview.summary)}\n", err=True)
-        hints.echo(hosts(overview, boots=True))
+        click.echo(hosts(overview, boots=True))

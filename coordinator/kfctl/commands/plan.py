@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kfctl.cli import hints
 from kfctl.cli.options import Output, output_option
 from kfctl.cli.source_options import Sources, source_options
 
@@ -93,7 +92,7 @@ def _pending_changes(host: HostOverview) -> list[str]:
 
 def _print_drift(changes: dict[str, list[str]], unknown_hosts: list[str]) -> None:
     for name, lines in changes.items():
-        hints.echo("\n  ".join([f"{name}:", *lines]))
+        click.echo("\n  ".join([f"{name}:", *lines]))
     for name in unknown_hosts[:MAX_UNKNOWN]:
         click.echo(f"{name}: state unknown (agent not connected)")
     if len(unknown_hosts) > MAX_UNKNOWN:

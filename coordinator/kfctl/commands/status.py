@@ -62,7 +62,7 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
     if output == "json":
         echo_json({"healthy": healthy(findings), "findings": findings, "overview": overview})
     else:
-        hints.echo(page(overview, findings))
+        click.echo(page(overview, findings))
     if not healthy(findings):
         context.exit(FAILED)
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from kfctl.cli import contexts
 from kfctl.cli.options import Output, output_option
 
 
@@ -15,7 +16,7 @@ from kfctl.cli.options import Output, output_option
 )
 @output_option
 @click.pass_obj
-def command(config: Path, *, only_client: bool, output: Output) -> None:
+def command(config: Path | None, *, only_client: bool, output: Output) -> None:
     """Print the kfctl, coordinator and Kubernetes versions.
 
     If the coordinator is unreachable, the command prints a warning and only the kfctl version.
@@ -30,7 +31,10 @@ def command(config: Path, *, only_client: bool, output: Output) -> None:
     from kfctl.output.formatting import columns, echo_json
 
     versions = {"kfctl": __version__}
-    if not only_client:
+    if config is None and not only_client:
+        reason = f"no cluster is chosen; {contexts.CHOOSE_HINT}, with one of {', '.join(contexts.names())}"
+        click.echo(f"warning: cannot get the coordinator version: {reason}", err=True)
+    if config is not None:
         from kubefort.errors import KubefortError
         from kubefort.model.reports.fleet import NO_HOSTS
 

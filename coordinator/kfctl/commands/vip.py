@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kfctl.cli import hints
 from kfctl.cli.options import Output, operation_options, output_option, run
 
 if TYPE_CHECKING:
@@ -58,7 +57,7 @@ def status(context: click.Context, output: Output) -> None:
     if output == "json":
         echo_json(document(overview))
     else:
-        hints.echo(page(overview))
+        click.echo(page(overview))
     if _has_vip_error(overview) or not healthy(overview.service_problems):
         context.exit(FAILED)
 

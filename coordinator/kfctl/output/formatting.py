@@ -13,8 +13,6 @@ from kubefort.model.operations.operation import PhaseState
 from kubefort.model.text import duration as duration
 from kubefort.model.text import printable
 
-from kfctl.cli import hints
-
 _MAX_CELL_LENGTH = 1 << 16
 _fields = functools.cache(msgspec.structs.fields)  # each call evaluates the annotations of the class
 
@@ -60,7 +58,7 @@ def print_result(output: str, text: str, status: str, **values: object) -> None:
     if output == "json":
         echo_json({"status": status, **values})
     else:
-        hints.echo(text)
+        click.echo(text)
 
 
 def with_defaults(value: object) -> object:

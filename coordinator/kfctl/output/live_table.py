@@ -12,7 +12,7 @@ from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
 
-from kfctl.cli import contexts, hints
+from kfctl.cli import contexts
 from kfctl.output.formatting import elapsed
 
 _SYMBOLS = {"pending": ("·", "dim"), "running": ("▶", "cyan"), "done": ("✔", "green"), "failed": ("✘", "red")}
@@ -50,11 +50,11 @@ class Live:
             self.close()
 
     def note(self, text: str) -> None:
-        self._console.print(Text(f"{time.strftime('%H:%M:%S')} {hints.with_cluster(text)}"))
+        self._console.print(Text(f"{time.strftime('%H:%M:%S')} {text}"))
 
     def result(self, text: str, **values: object) -> None:
         self.close()
-        self._console.print(Text(hints.with_cluster(text)), soft_wrap=True)
+        self._console.print(Text(text), soft_wrap=True)
 
     def close(self) -> None:
         if self._live is not None:
@@ -103,4 +103,4 @@ def _waiting_note(phase: PhaseState) -> Text:
 
 
 def _highlighted(text: str) -> Text:
-    return Text(hints.with_cluster(printable_lines(text)), "yellow")
+    return Text(printable_lines(text), "yellow")

@@ -16,7 +16,6 @@ from kubefort.model.operations.phases import MANY, changed_positions
 from kubefort.model.text import printable_lines
 from kubefort.system.retry import backoff
 
-from kfctl.cli import hints
 from kfctl.cli.options import Output
 from kfctl.output.formatting import elapsed, with_defaults
 
@@ -58,10 +57,10 @@ class Lines:
                 self.note(_describe_phase(phase))
 
     def note(self, text: str) -> None:
-        click.echo(f"{time.strftime('%H:%M:%S')} {hints.with_cluster(printable_lines(text))}")
+        click.echo(f"{time.strftime('%H:%M:%S')} {printable_lines(text)}")
 
     def result(self, text: str, **values: object) -> None:
-        hints.echo(text)
+        click.echo(text)
 
     def close(self) -> None:
         pass

@@ -1301,8 +1301,11 @@ class AddBundleRequest(_message.Message):
 
     DIRECTORY_FIELD_NUMBER: _builtins.int
     INITIAL_KEYS_FIELD_NUMBER: _builtins.int
+    KEEP_ADDONS_FIELD_NUMBER: _builtins.int
     directory: _builtins.str
     """Absolute path on the leader's host."""
+    keep_addons: _builtins.bool
+    """Also give the bundle the add-ons' charts and images from the bundle of the cluster's version."""
     @_builtins.property
     def initial_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The trusted keys (PEM) of the cluster that is being created. An existing cluster uses its own."""
@@ -1312,10 +1315,11 @@ class AddBundleRequest(_message.Message):
         *,
         directory: _builtins.str = ...,
         initial_keys: _abc.Iterable[_builtins.str] | None = ...,
+        keep_addons: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "initial_keys", b"initial_keys"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "initial_keys", b"initial_keys", "keep_addons", b"keep_addons"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1391,7 +1395,6 @@ class Bundle(_message.Message):
     SIZE_FIELD_NUMBER: _builtins.int
     KEPT_FOR_FIELD_NUMBER: _builtins.int
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
-    ADDONS_FIELD_NUMBER: _builtins.int
     kubernetes_version: _builtins.str
     etcd_version: _builtins.str
     artifacts: _builtins.int
@@ -1402,10 +1405,6 @@ class Bundle(_message.Message):
     def kept_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why the coordinator keeps the bundle, such as "running" or "rollback". Empty if it is about to be deleted."""
 
-    @_builtins.property
-    def addons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The add-ons for which the bundle has charts or images."""
-
     def __init__(
         self,
         *,
@@ -1415,11 +1414,10 @@ class Bundle(_message.Message):
         size: _builtins.int = ...,
         kept_for: _abc.Iterable[_builtins.str] | None = ...,
         architecture: _builtins.str = ...,
-        addons: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addons", b"addons", "architecture", b"architecture", "artifacts", b"artifacts", "etcd_version", b"etcd_version", "kept_for", b"kept_for", "kubernetes_version", b"kubernetes_version", "size", b"size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["architecture", b"architecture", "artifacts", b"artifacts", "etcd_version", b"etcd_version", "kept_for", b"kept_for", "kubernetes_version", b"kubernetes_version", "size", b"size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

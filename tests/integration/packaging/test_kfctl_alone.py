@@ -25,7 +25,6 @@ from kfctl.cli.contexts import ON_THIS_HOST, WHERE_TO_RUN
 from kubefort.model import document
 from kubefort.model.operations.operation import Plan
 from kubefort.model.releases.bundle import MANIFEST, Manifest
-from kubefort.model.settings.addons import Addon
 from kubefort.model.settings.cluster import Cluster
 
 from pages import EXAMPLES, blocks
@@ -232,20 +231,9 @@ def test_an_upgrade_downloads_for_the_hosts_and_uploads(user: Laptop, fake: Fake
     assert uploaded >= {artifact.file for artifact in manifest.artifacts}
     (added,) = fake.requests("AddBundle")
     assert added.directory.startswith("/uploads/")
+    assert added.keep_addons
     assert fake.requests("StartOperation")[-1].kind == "upgrade"
     assert list((user.home / ".cache/kubefort").rglob("v*")) == []
-
-
-def test_nothing_is_downloaded_if_the_add_ons_would_be_missing(user: Laptop, fake: FakeCoordinator, site: Site) -> None:
-    cluster = Cluster("v1.35.6", addons=(Addon("shop", manifests=("shop.yaml",)),))
-    fake.overview = msgspec.structs.replace(FINE, cluster=cluster)
-    fake.versions = ["v1.35.6"]
-    fake.bundled_addons = ("shop",)
-    fake.architecture = "arm64"
-    (outcome,) = user.kfctl([f"upgrade apply v1.36.2 {source_flags(site)}"]).values()
-    assert outcome.code == 1
-    assert "kfctl bundle create v1.36.2 --config cluster.yaml --architecture arm64" in outcome.output
-    assert site.seen == []
 
 
 def test_a_bundle_needs_the_architecture_of_the_hosts(user: Laptop, site: Site) -> None:

@@ -125,7 +125,6 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     versions: list[str] = field(default_factory=lambda: ["v1.36.2"])
     etcd_versions: dict[str, str] = field(default_factory=dict)
     architecture: str = "amd64"
-    bundled_addons: tuple[str, ...] = ()
     logs: dict[str, list[tuple[LogLine, ...]]] = field(default_factory=dict)
     failures: dict[str, KubefortError] = field(default_factory=dict)
     asked: list[tuple[str, Any]] = field(default_factory=list)
@@ -252,7 +251,6 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
                     artifacts=12,
                     size=3 << 20,
                     architecture=self.architecture,
-                    addons=self.bundled_addons,
                 )
                 for version in self.versions
             ]

@@ -103,7 +103,7 @@ def test_a_flag_or_else_the_variable_chooses(
 ) -> None:
     result = kfctl(f"{flag} token create -o json", KUBEFORT_CONTEXT=variable)
     assert [name for name, cluster in both.items() if cluster.asked] == [chosen]
-    assert result.stderr == f"Cluster: {chosen}\n"
+    assert result.stderr.startswith(f"Cluster: {chosen}\n")
     assert json.loads(result.stdout)
 
 
@@ -237,37 +237,51 @@ def test_getting_access_overwrites_no_context(directory: Path, flag: str, comman
     assert {path: path.read_bytes() for path in directory.iterdir()} == before
 
 
-@pytest.mark.parametrize(
-    ("hint", "shown"),
-    [
-        ("run `kfctl status` or `kfctl doctor`", "run `kfctl --context prod status` or `kfctl --context prod doctor`"),
-        ("kfctl operation abort op-1    # Join", "kfctl --context prod operation abort op-1    # Join"),
-        ("To proceed, run: kfctl upgrade apply v1", "To proceed, run: kfctl --context prod upgrade apply v1"),
-        ("Note: kfctl runs on w1", None),
-        ("run `kfctl reset`, or `kfctl bundle create v1`", None),
-        ("run `kfctl join` as root on the host", None),
-        ("on cp1: kfctl restore", None),
-    ],
-)
-def test_hints_name_the_cluster(both: dict[str, FakeCoordinator], hint: str, shown: str | None) -> None:
+def test_a_hint_is_unchanged_and_a_note_names_the_cluster(both: dict[str, FakeCoordinator]) -> None:
+    hint = "run `kfctl doctor` as root on a control-plane host"
     both["prod"].failures["CreateToken"] = Refused("no", hint)
-    result = kfctl("--context prod token create", KUBEFORT_CONTEXT="staging")
-    assert result.stderr.splitlines()[-1].strip() == (shown or hint)
+    *_, shown, note = kfctl("--context prod token create").stderr.splitlines()
+    assert shown.strip() == hint
+    assert "`kfctl --context prod`" in note
+    assert "--context" not in kfctl("token create", KUBEFORT_CONTEXT="prod").stderr
 
 
-def test_the_hint_of_a_failed_operation_names_the_cluster(both: dict[str, FakeCoordinator]) -> None:
+def test_a_failed_operation_names_the_cluster(both: dict[str, FakeCoordinator]) -> None:
     both["prod"].states = [operation("failed")]
-    assert "`kfctl --context prod operation resume op-1`" in kfctl("--context prod node cordon w1").stderr
+    assert "`kfctl --context prod`" in kfctl("--context prod node cordon w1").stderr
+
+
+@pytest.mark.usefixtures("both")
+def test_a_result_has_the_note_if_the_variable_names_another_cluster() -> None:
+    (note,) = kfctl("--context prod status", KUBEFORT_CONTEXT="staging").stderr.splitlines()
+    assert "`kfctl --context prod`" in note
+    assert "staging" in note
+    assert kfctl("--context prod status", KUBEFORT_CONTEXT="prod").stderr == ""
+
+
+@pytest.mark.usefixtures("own", "prod")
+def test_a_result_has_the_note_on_a_host_of_another_cluster() -> None:
+    assert str(paths.OPERATOR_CONFIG) in kfctl("--context prod nodes").stderr
+
+
+def test_version_without_a_choice_prints_that_of_kfctl(both: dict[str, FakeCoordinator]) -> None:
+    result = kfctl("version -o json")
+    assert (result.exit_code, json.loads(result.stdout)) == (0, {"kfctl": kubefort.__version__})
+    assert "prod, staging" in result.stderr
+    assert not any(cluster.asked for cluster in both.values())
+    assert "coordinator" in json.loads(kfctl("--context prod version -o json").stdout)
 
 
 def test_fixes_name_the_cluster_unless_they_are_for_a_host(both: dict[str, FakeCoordinator]) -> None:
-    todo = (fixes.kfctl("node", "unpause", "w1"), fixes.kfctl("restore", host="cp1"))
+    script = fixes.run(*fixes.script("touch a\nkfctl apply -f a"))
+    todo = (fixes.kfctl("node", "unpause", "w1"), fixes.kfctl("restore", host="cp1"), script)
     both["prod"].health = ClusterHealth((Finding("Novel", "a problem", fixes=todo),))
     findings = json.loads(kfctl("--context prod doctor -o json").stdout)
     (novel,) = [finding for finding in findings if finding["reason"] == "Novel"]
     assert [" ".join(fix["arguments"]) for fix in novel["fixes"]] == [
         "kfctl --context prod node unpause w1",
         "kfctl restore",
+        "sh -c touch a\nkfctl --context prod apply -f a",
     ]
 
 
@@ -339,6 +353,18 @@ def test_another_version_is_reported_once_and_before_an_error(prod: FakeCoordina
     assert kubefort.__version__ in warning
     assert "9.9.9" in warning
     assert error == "error: unknown field"
+
+
+@pytest.mark.parametrize(
+    "line", ["shutdown --yes", "etcd defrag --quota 4Gi --dry-run", "address reconnect 127.0.0.1 --dry-run"]
+)
+def test_commands_that_work_without_a_leader_report_another_version(
+    prod: FakeCoordinator, line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kfctl.actions.hosts.shutdown.VERSION_CHECK_S", 60.0)
+    prod.version = "9.9.9"
+    prod.states = [operation("succeeded")]
+    assert kfctl(line).stderr.count("the coordinator has 9.9.9") == 1
 
 
 def test_the_same_version_is_not_reported(prod: FakeCoordinator) -> None:

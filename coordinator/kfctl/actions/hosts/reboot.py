@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import click
 from kubefort.model.operations.reboot import RebootArguments
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
 
 from kfctl.actions.operation import assume_yes, perform, preview
 from kfctl.api.client import connect
-from kfctl.cli import hints
 from kfctl.cli.options import Output, confirm
 from kfctl.local import this_host
 from kfctl.output import losses
@@ -40,7 +40,7 @@ async def _warn_if_this_host_reboots(config: Path, arguments: RebootArguments) -
         is_this_host = host.status is not None and host.status.facts.machine_id == machine_id
         will_reboot = arguments.all or host.name in arguments.hosts
         if is_this_host and will_reboot:
-            hints.echo(
+            click.echo(
                 f"Note: kfctl runs on {host.name} and exits when that host reboots. The rollout continues; "
                 "run `kfctl operation watch` afterwards to follow it, or `kfctl operation list` to see its result.",
                 err=True,

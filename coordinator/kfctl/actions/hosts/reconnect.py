@@ -80,6 +80,7 @@ async def _reconnect_operator(config: Path, host: str, output: Output, *, dry_ru
     _, port = split_endpoint(first_address)
     operator = msgspec.structs.replace(stored_operator, address=host_port(host, port))
     async with Client(operator) as client:
+        await client.check_version()
         await client.overview(NO_HOSTS)  # raises unless the coordinator is there and accepts these credentials
     if dry_run:
         print_result(output, f"{config} would use the coordinator at {host}.", "dry-run", host="", coordinator=host)

@@ -21,6 +21,8 @@ from kfctl.output.progress import Reporter, reporter
 
 ANSWER_S = 10.0
 RETRY_S = 0.5
+VERSION_CHECK_S = 1.0
+"""How long a warning about the coordinator's version may delay a shutdown, which may run on a battery."""
 
 
 async def preview(config: Path, deadline_s: float, output: Output) -> None:
@@ -59,6 +61,8 @@ class _ShutdownRequest:
 
     async def follow(self) -> OperationState:
         """Send the request until the shutdown reaches its last phase, and return that state. Raises Unavailable."""
+        async with Client(credentials.load(self._config)) as client:
+            await client.check_version(VERSION_CHECK_S)
         reported_reason = None
         try:
             while True:

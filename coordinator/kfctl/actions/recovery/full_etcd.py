@@ -38,7 +38,7 @@ from kfctl.actions.recovery import cluster_view, restore_decision
 from kfctl.actions.recovery.cluster_view import ClusterView
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kfctl.cli import contexts, hints
+from kfctl.cli import contexts
 from kfctl.cli.options import Output
 from kfctl.local import coordinator_setup, disks, probes, this_host
 from kfctl.local.probes import LocalState
@@ -151,6 +151,7 @@ class QuotaRaise:
             try:
                 async with Client(operator) as client:
                     await client.wait_for_leader(LEADER_WAIT_S)
+                    await client.check_version()
                     return await self._with_leader(client)
             except _LeaderLost:
                 give_up_at = time.monotonic() + RETRY_S
@@ -167,7 +168,7 @@ class QuotaRaise:
                 blocker = error
             if self.dry_run or time.monotonic() >= give_up_at:
                 raise _with_advice_if_remote(blocker)
-            hints.echo(f"Waiting: {blocker.message}.", err=True)
+            click.echo(f"Waiting: {blocker.message}.", err=True)
             # Two hosts that try to take over at once both give way. A random pause lets one of them go first.
             await asyncio.sleep(random.SystemRandom().uniform(0.0, MAX_PAUSE_S))
 

@@ -42,7 +42,7 @@ from kfctl.actions.recovery.restore_decision import (
 )
 from kfctl.actions.upgrades import bundles
 from kfctl.api.client import Client, connect
-from kfctl.cli import contexts, hints
+from kfctl.cli import contexts
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, disks, probes, this_host
@@ -75,7 +75,7 @@ class RestoreCommand:
                 facts = asyncio.run(self._gather_facts())
                 step = decide(facts, self.request, [done.action for done in self._done_steps])
                 if isinstance(step, RestoreRefusal):
-                    hints.echo(_section("Found:", describe(facts)), err=True)
+                    click.echo(_section("Found:", describe(facts)), err=True)
                     raise Refused(step.message, step.hint)
                 if step is None:
                     self._print_result(facts)
@@ -313,7 +313,7 @@ class RestoreCommand:
         # With JSON output, the text is only the context of the prompt, and goes to standard error.
         sections = [_section("Found:", found_lines), _section(f"Next: {step.title}.", phases if self.dry_run else ())]
         sections += [printable_lines(f"Warning: {warning}.") for warning in all_warnings]
-        hints.echo("\n".join(sections), err=self.output == "json")
+        click.echo("\n".join(sections), err=self.output == "json")
 
     def _print_result(self, facts: RestoreFacts) -> None:
         assert isinstance(facts, FactsFromCoordinator)

@@ -21,7 +21,6 @@ from kfctl.actions.operation import ask_once, assume_yes, follow_queue, try_dry_
 from kfctl.actions.upgrades import bundles, upgrade_target
 from kfctl.actions.upgrades.upgrade_target import UpgradeTarget
 from kfctl.api.client import Client, call
-from kfctl.cli import hints
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.output import losses
@@ -30,7 +29,7 @@ from kfctl.output.progress import reporter
 
 NO_FLAGS = ApplyArguments("", b"")
 """A request without its file, which `send` adds."""
-_to_stderr = functools.partial(hints.echo, err=True)
+_to_stderr = functools.partial(click.echo, err=True)
 
 
 def show(
@@ -58,7 +57,7 @@ def show(
     if output == "json":
         echo_json({"changed": changed, **_json_fields(plan)})
     elif changed:
-        hints.echo(_format_plan(plan))
+        click.echo(_format_plan(plan))
     else:
         click.echo("\n\n".join(["No changes.", *_omitted_settings(plan)]))
     return changed
@@ -210,7 +209,7 @@ def _print_plan(plan: Plan, output: Output) -> None:
     if output == "json":
         click.echo(json.dumps(with_defaults({"type": "plan", **_json_fields(plan)})))
     else:
-        hints.echo(f"{_format_plan(plan, with_losses=False)}\n")
+        click.echo(f"{_format_plan(plan, with_losses=False)}\n")
 
 
 def _json_fields(plan: Plan) -> dict[str, object]:

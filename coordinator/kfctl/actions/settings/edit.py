@@ -14,7 +14,6 @@ from kubefort.errors import Refused
 from kubefort.system import files
 
 from kfctl.api.client import call
-from kfctl.cli import hints
 from kfctl.cli.options import Output
 from kfctl.output.progress import reporter
 
@@ -50,4 +49,4 @@ def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool
         if is_applied:
             shutil.rmtree(file.parent)
         else:
-            hints.echo(f"Your changes are kept in {file}. To apply them, run `kfctl apply -f {file}`.", err=True)
+            click.echo(f"Your changes are kept in {file}. To apply them, run `kfctl apply -f {file}`.", err=True)

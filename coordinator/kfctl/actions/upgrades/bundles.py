@@ -9,6 +9,7 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+import click
 from kubefort.config.host_files import read_file
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.releases.bundle import MANIFEST, SIGNATURE, Architecture, read_bundle, read_manifest
@@ -18,7 +19,7 @@ from kubefort.model.settings.host_files import is_stored, secret_name
 from kubefort.system import files, paths
 
 from kfctl.api.client import Client
-from kfctl.cli import contexts, hints
+from kfctl.cli import contexts
 from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, staging, this_host
 from kfctl.output.formatting import size
@@ -40,14 +41,17 @@ def require_signed(directories: Iterable[Path], keys: tuple[str, ...]) -> None:
         read_bundle(directory, keys)
 
 
-async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = ()) -> str:
-    """Add a bundle and return its Kubernetes version. A bundle that `download` returned is then removed."""
+async def add(client: Client, directory: Path, initial_keys: tuple[str, ...] = (), *, keep_addons: bool = False) -> str:
+    """Add a bundle and return its Kubernetes version. A bundle that `download` returned is then removed.
+
+    With `keep_addons`, the coordinator copies the add-ons' charts and images into it from the running bundle.
+    """
     names = [MANIFEST, SIGNATURE, *(artifact.file for artifact in read_manifest(directory).artifacts)]
     async with staging.readable(client, directory, names) as source:
-        added = await client.add_bundle(str(source), initial_keys)
+        added = await client.add_bundle(str(source), initial_keys, keep_addons=keep_addons)
     if added.not_copied:
         hosts = ", ".join(added.not_copied)
-        hints.echo(f"Warning: the bundle is not on {hosts} yet; `kfctl status` shows why.", err=True)
+        click.echo(f"Warning: the bundle is not on {hosts} yet; `kfctl status` shows why.", err=True)
     version = added.kubernetes_version
     if directory == _download_directory(version):
         staging.discard(directory)
@@ -111,14 +115,12 @@ def download(
     sources: Sources,
     report: Reporter,
     *,
-    current: str | None = None,
     keep: Iterable[str] = (),
     etcd: str | None = None,
     architecture: Architecture | None = None,
 ) -> Path:
     """Download the bundle that `cluster` needs to this host, or continue an earlier download, and return it.
 
-    The add-ons' charts and images are copied from the coordinator's bundle for the version `current`, if it has one.
     Other downloads are deleted, except for the directories `keep`. `etcd` replaces the release that kubeadm names.
     `architecture` defaults to this host's. Call this outside the event loop, which would delay Ctrl-C.
     """
@@ -127,9 +129,8 @@ def download(
     version = cluster.kubernetes_version
     require_download_allowed(cluster)
     directory = _download_directory(version)
-    base = _stored_bundle(current) if current else None
     architecture = architecture or own_architecture()
-    contents = BundleContents(version, architecture, balancer_images(cluster), base=base, etcd=etcd)
+    contents = BundleContents(version, architecture, balancer_images(cluster), etcd=etcd)
     if etcd:
         release = f"etcd {etcd}"
         create_command = f"kfctl bundle create {version} --etcd {etcd}"
@@ -151,14 +152,6 @@ def download(
         report.note(f"downloading {release}; if this is interrupted, run the command again to continue")
         create(contents, directory, sources, report.note)
     return directory
-
-
-def _stored_bundle(version: str) -> Path | None:
-    """Return the directory in which this host's coordinator has the bundle for `version`, or None."""
-    if contexts.is_remote():
-        return None
-    directory = paths.COORDINATOR / "bundles" / version
-    return directory if (directory / MANIFEST).is_file() else None
 
 
 def _require_sites_reachable(sources: Sources, release: str, create_command: str) -> None:

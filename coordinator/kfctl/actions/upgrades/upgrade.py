@@ -40,7 +40,7 @@ from kfctl.actions.upgrades.bundles import require_download_allowed, use_proxy_o
 from kfctl.actions.upgrades.upgrade_target import UpgradeTarget, choose, newer_releases, steps_of_etcd
 from kfctl.api.client import Client, connect
 from kfctl.bundle.patches import Patches
-from kfctl.cli import contexts, hints
+from kfctl.cli import contexts
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
 from kfctl.output import losses
@@ -275,7 +275,7 @@ async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
     _print_bundle_choices(choices)
     _print_newer_releases(releases, overview.cluster, bundles)
     for warning in warnings:
-        hints.echo(f"\nWarning: {warning}.")
+        click.echo(f"\nWarning: {warning}.")
     return bool(choices)
 
 
@@ -283,7 +283,7 @@ def _print_bundle_choices(choices: Sequence[BundleChoice]) -> None:
     click.echo("\nBundles on the coordinator:" if choices else "\nThe coordinator has no bundle of a newer version.")
     for choice in choices:
         advice = choice.blocker or f"kfctl upgrade plan {choice.version}"
-        hints.echo(f"  {choice.version}: {advice}")
+        click.echo(f"  {choice.version}: {advice}")
 
 
 def _print_newer_releases(releases: Sequence[str], cluster: Cluster, bundles: Sequence[str]) -> None:
@@ -291,7 +291,7 @@ def _print_newer_releases(releases: Sequence[str], cluster: Cluster, bundles: Se
     for release in releases:
         is_same_minor = parse(release).minor == parse(cluster.kubernetes_version).minor
         kind = "newest patch" if is_same_minor else "next minor version"
-        hints.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
+        click.echo(f"  {release} ({kind}): kfctl upgrade apply {release}")
     if all(release in bundles for release in releases):
         return
     if cluster.trusted_keys:
@@ -303,7 +303,7 @@ def _print_newer_releases(releases: Sequence[str], cluster: Cluster, bundles: Se
 
 
 def _note(text: str) -> None:
-    hints.echo(text, err=True)
+    click.echo(text, err=True)
 
 
 async def show_plan(
@@ -407,11 +407,11 @@ def print_plan(
     click.echo(columns([("HOST", "ROLE", "FROM", "TO"), *hosts]))
     _print_steps(first.phases, durations)
     if plan.etcd_steps:
-        hints.echo(f"\n{_etcd_section(plan.etcd_steps)}")
+        click.echo(f"\n{_etcd_section(plan.etcd_steps)}")
     for warning in warnings:
-        hints.echo(f"\nWarning: {warning}.")
+        click.echo(f"\nWarning: {warning}.")
     for section in losses.sections(lost):
-        hints.echo(f"\n{section}")
+        click.echo(f"\n{section}")
     click.echo()
     if durations:
         total = sum(durations.get(phase.name, 0.0) for phase in first.phases)
@@ -449,7 +449,7 @@ def _print_how_to_proceed(request: UpgradeArguments, *, multi_minor: bool) -> No
         command = f"apply {request.version} --multi-minor"
     else:
         command = f"apply {request.version}"
-    hints.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
+    click.echo(f"Nothing was changed. To proceed, run: kfctl upgrade {command}")
     if flags := _given_flags():
         click.echo(f"Pass these flags again: {', '.join(flags)}")
 
@@ -632,7 +632,7 @@ async def show_status(config: Path, output: Output) -> None:
         rows.append((host.name, host.role, host.kubernetes_version, next_version))
     click.echo(columns(rows))
     click.echo()
-    hints.echo("The cluster was never upgraded." if upgrade is None else tree(upgrade, overview.time))
+    click.echo("The cluster was never upgraded." if upgrade is None else tree(upgrade, overview.time))
     for operation in queued:
         click.echo(f"{operation.title} ({operation.id}): queued after {operation.after}")
 

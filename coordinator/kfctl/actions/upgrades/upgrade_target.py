@@ -73,10 +73,9 @@ async def choose(
     if not version:
         version = patches.resolve(wanted, [*available, cluster.kubernetes_version])
 
-    running_bundle = stored.get(cluster.kubernetes_version)
     architecture = None
     if contexts.is_remote():
-        architecture = _architecture_of(running_bundle)
+        architecture = _architecture_of(stored.get(cluster.kubernetes_version))
         is_admin = not overview.redacted  # no other role may add a bundle
         may_download = is_admin and architecture is not None
     else:
@@ -92,8 +91,6 @@ async def choose(
     upgrade_path = [patches.resolve(f"v1.{minor}", available) for minor in intermediate_minors]
     upgrade_path.append(version)
     downloads = tuple(step for step in upgrade_path if step not in available)
-    if downloads and contexts.is_remote() and running_bundle is not None:
-        _require_no_addon_files(cluster, running_bundle, downloads)
     return UpgradeTarget(
         cluster, version, downloads, can_download=not requires_signed_bundles, architecture=architecture
     )
@@ -105,22 +102,6 @@ def _architecture_of(bundle: control_pb2.Bundle | None) -> Architecture | None:
         if bundle is not None and bundle.architecture == architecture:
             return architecture
     return None
-
-
-def _require_no_addon_files(cluster: Cluster, running_bundle: control_pb2.Bundle, downloads: Sequence[str]) -> None:
-    """Raise Refused if the new bundles need charts or images of add-ons, which only the coordinator's host can copy."""
-    names = [addon.name for addon in cluster.all_addons if addon.name in running_bundle.addons]
-    if not names:
-        return
-    commands = " and ".join(
-        f"`kfctl bundle create {version} --config cluster.yaml --architecture {running_bundle.architecture}`"
-        for version in downloads
-    )
-    raise Refused(
-        f"cannot download Kubernetes {downloads[0]} here: its bundle also needs the charts and images of the add-ons "
-        f"{', '.join(names)}",
-        f"run {commands}, then pass the result with --bundle; or run this command as root on the coordinator's host",
-    )
 
 
 async def missing_etcd(client: Client, target: UpgradeTarget) -> list[EtcdStep]:
@@ -148,15 +129,8 @@ def download(config: Path, target: UpgradeTarget, sources: Sources, report: Repo
 
     def download_and_add(version: str, etcd: str | None = None) -> None:
         cluster = replace(target.cluster, kubernetes_version=version)
-        directory = bundles.download(
-            cluster,
-            sources,
-            report,
-            current=target.cluster.kubernetes_version,
-            etcd=etcd,
-            architecture=target.architecture,
-        )
-        call(config, functools.partial(bundles.add, directory=directory))
+        directory = bundles.download(cluster, sources, report, etcd=etcd, architecture=target.architecture)
+        call(config, functools.partial(bundles.add, directory=directory, keep_addons=True))
 
     for version in target.downloads:
         download_and_add(version)

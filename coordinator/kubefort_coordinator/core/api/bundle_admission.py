@@ -53,9 +53,12 @@ class RecentBundles:
         self._added_at = {version: time for version, time in self._added_at.items() if time > oldest}
 
 
-async def add(coordinator: Coordinator, directory: Path, initial_keys: Sequence[str] = ()) -> Manifest:
+async def add(
+    coordinator: Coordinator, directory: Path, initial_keys: Sequence[str] = (), *, keep_addons: bool = False
+) -> Manifest:
     """Store a bundle and publish the specs. `initial_keys` are the trusted keys of a cluster that is being created.
 
+    With `keep_addons`, the bundle also gets the add-ons' charts and images from that of the cluster's version.
     Raises InvalidInput if the bundle is damaged, and Refused if it is not admitted.
     """
     loop = asyncio.get_running_loop()
@@ -81,7 +84,10 @@ async def add(coordinator: Coordinator, directory: Path, initial_keys: Sequence[
         """Run `admit` in the event loop, so that no operation or change of keys comes between check and `store`."""
         asyncio.run_coroutine_threadsafe(admit(bundle, store), loop).result()
 
-    return await asyncio.to_thread(coordinator.bundles.add, directory, trusted_keys(), gate)
+    addons_from = None
+    if keep_addons:
+        addons_from = coordinator.records.require_cluster().cluster.kubernetes_version
+    return await asyncio.to_thread(coordinator.bundles.add, directory, trusted_keys(), gate, addons_from)
 
 
 def require_no_replacement(coordinator: Coordinator, manifest: Manifest) -> None:

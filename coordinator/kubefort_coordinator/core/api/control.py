@@ -281,7 +281,9 @@ class Control(ControlServiceServicer):
         )
 
     async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
-        manifest = await bundle_admission.add(self._coordinator, Path(request.directory), tuple(request.initial_keys))
+        manifest = await bundle_admission.add(
+            self._coordinator, Path(request.directory), tuple(request.initial_keys), keep_addons=request.keep_addons
+        )
         memory.trim()
         not_copied = await replication.copied(self._coordinator)
         return wire.AddBundleResponse(kubernetes_version=manifest.kubernetes_version, not_copied=not_copied)
@@ -313,7 +315,6 @@ class Control(ControlServiceServicer):
                     size=manifest.size,
                     kept_for=reasons_by_version.get(manifest.kubernetes_version, ()),
                     architecture=manifest.architecture,
-                    addons=sorted({name for artifact in manifest.artifacts for name in artifact.addons}),
                 )
                 for manifest in self._coordinator.bundles.all()
             ]

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 import errno
 import os
 import shutil
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import versions
+from kubefort.model import document, versions
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.releases.bundle import (
     MANIFEST,
@@ -18,11 +19,14 @@ from kubefort.model.releases.bundle import (
     Bundle,
     BundleArtifact,
     Manifest,
+    decode_bundle,
+    merge_addons,
     read_bundle,
     read_manifest,
 )
 from kubefort.system import files, paths, untrusted_files
 from kubefort.system.etcdutl import TOOLS
+from msgspec.structs import replace
 
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.util.disk_space import disk_full_error, require_disk_space
@@ -86,11 +90,14 @@ class Bundles:
         for directory in self._directory.glob(f".v*{_DISCARDED}*"):
             shutil.rmtree(directory, ignore_errors=True)
 
-    def add(self, source: Path, keys: Sequence[str] = (), gate: Gate = _admit_any) -> Manifest:
+    def add(
+        self, source: Path, keys: Sequence[str] = (), gate: Gate = _admit_any, addons_from: str | None = None
+    ) -> Manifest:
         """Copy and verify a bundle, unless the same one is already stored and intact. Blocks.
 
         `gate` raises if the bundle may not be stored. It is called twice: with None before the files are copied, and
         afterwards with a function that stores the bundle, which it calls if the check still passes.
+        If there is a bundle for the version `addons_from`, the new one also gets the charts and images of its add-ons.
 
         Raises InvalidInput if a file is missing or has the wrong checksum, and Refused if there are `keys` and none of
         them signed the bundle.
@@ -98,6 +105,10 @@ class Bundles:
         with self._adding:  # if kfctl is interrupted and re-run, the first copy is still in progress
             bundle = read_bundle(source, keys)
             version = bundle.manifest.kubernetes_version
+            inherited: dict[BundleArtifact, Path] = {}
+            if addons_from is not None and self.has(addons_from):
+                bundle, inherited = self._with_addons(bundle, addons_from)
+                bundle.require_signed(keys)  # no signature covers a changed manifest
             gate(bundle, None)  # only checks
             staged = self._directory / f".{version}.new"
             replaced = self._directory / f".{version}.old"
@@ -108,7 +119,7 @@ class Bundles:
                             _verify(source, artifact)
                     gate(bundle, lambda: None)  # there is nothing left to store
                 else:
-                    self._stage(source, bundle, staged)
+                    self._stage(source, bundle, staged, inherited)
                     gate(bundle, lambda: self._replace(version, staged, replaced))
                     shutil.rmtree(replaced, ignore_errors=True)
             except OSError as error:
@@ -121,6 +132,16 @@ class Bundles:
             finally:
                 shutil.rmtree(staged, ignore_errors=True)
             return bundle.manifest
+
+    def _with_addons(self, bundle: Bundle, base_version: str) -> tuple[Bundle, dict[BundleArtifact, Path]]:
+        """Return the bundle with the add-ons' files of a stored one, and the path of each file that it gains."""
+        merged = merge_addons(bundle.manifest.artifacts, self.get(base_version))
+        if merged.artifacts == bundle.manifest.artifacts:
+            return bundle, {}
+        content = document.encode(replace(bundle.manifest, artifacts=merged.artifacts))
+        file = dataclasses.replace(bundle.file, content=content, signature=b"")
+        inherited = {copy: self.path(base_version, original) for copy, original in merged.originals.items()}
+        return decode_bundle(file, f"{MANIFEST} with the add-ons of {base_version}"), inherited
 
     def _is_stored(self, bundle: Bundle) -> bool:
         """Return whether the same bundle is stored and intact. An unsigned bundle equals its signed copy."""
@@ -144,15 +165,20 @@ class Bundles:
                 return f"{artifact.file}: {error.strerror}"
         return None
 
-    def _stage(self, source: Path, bundle: Bundle, staged: Path) -> None:
-        """Hard-link or copy a bundle's files into the directory `staged`, verify them, and make them durable."""
+    def _stage(self, source: Path, bundle: Bundle, staged: Path, inherited: Mapping[BundleArtifact, Path]) -> None:
+        """Hard-link or copy a bundle's files into the directory `staged`, verify them, and make them durable.
+
+        The files are in `source`, except for those whose paths are in `inherited`.
+        """
         manifest = bundle.manifest
         shutil.rmtree(staged, ignore_errors=True)
         require_disk_space(self._directory, manifest.size, f"the bundle for {manifest.kubernetes_version}")
         private_directories = (paths.INCOMING, self._directory.with_name(UPLOADS))
         for artifact in manifest.artifacts:
             files.make_directory((staged / artifact.file).parent, 0o700)
-            if _try_hard_link(source, staged, artifact.file, private_directories):
+            if original := inherited.get(artifact):
+                _verify(original.parent, replace(artifact, file=original.name), copy_to=staged / artifact.file)
+            elif _try_hard_link(source, staged, artifact.file, private_directories):
                 _verify(staged, artifact)
             else:
                 _verify(source, artifact, copy_to=staged / artifact.file)

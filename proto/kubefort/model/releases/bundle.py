@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
+
+from msgspec.structs import replace
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model import document
@@ -110,6 +113,42 @@ class Manifest(Document, frozen=True):
             )
 
 
+class MergedArtifacts(NamedTuple):
+    """A bundle's artifacts, with those of another bundle's add-ons.
+
+    `originals` maps each artifact that must be copied to its entry in the other bundle.
+    """
+
+    artifacts: tuple[BundleArtifact, ...]
+    originals: dict[BundleArtifact, BundleArtifact]
+
+
+def merge_addons(artifacts: Sequence[BundleArtifact], base: Manifest) -> MergedArtifacts:
+    """Add the charts and images that the bundle of another Kubernetes version has for its add-ons."""
+    by_identity = {_identity(artifact): artifact for artifact in artifacts}
+    originals = {}
+    for original in base.artifacts:
+        if not original.addons:
+            continue
+        identity = _identity(original)
+        if identity in by_identity:
+            by_identity[identity] = replace(by_identity[identity], addons=original.addons)
+            continue
+        copy = original
+        if original.kind == "image":  # a short name, such as "pause", belongs to the new version's image
+            name = unique_image_name(original.ref)
+            copy = replace(original, name=name, file=f"images/{name}.tar")
+        by_identity[identity] = copy
+        originals[copy] = original
+    return MergedArtifacts(tuple(by_identity.values()), originals)
+
+
+def unique_image_name(reference: str) -> str:
+    """Return an artifact name for an image that no other image has, such as "pause-0123456789ab"."""
+    short_name = re.split("[:@]", reference.rpartition("/")[2])[0]
+    return f"{short_name[:40]}-{hashlib.sha256(reference.encode()).hexdigest()[:12]}"
+
+
 @dataclass(frozen=True)
 class Bundle:
     """A valid manifest, and the bytes that it was decoded from."""
@@ -141,7 +180,12 @@ def read_bundle(directory: Path, keys: Sequence[str] = ()) -> Bundle:
             f"run `kfctl bundle create {DEFAULT}` to create one",
         ) from error
     file.verify(keys, SIGN_HINT)
-    manifest = document.decode(file.content, Manifest, str(path))
+    return decode_bundle(file, str(path))
+
+
+def decode_bundle(file: SignedFile, path: str) -> Bundle:
+    """Return the bundle whose manifest is in `file`. Raises InvalidInput, which names `path`, if that is invalid."""
+    manifest = document.decode(file.content, Manifest, path)
     for problem in _check_results(manifest):
         if problem is not None:
             raise InvalidInput(f"{path}: {problem}", "recreate the bundle with `kfctl bundle create`")
