@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable, Iterator
 
 import msgspec
 import pytest
 from kubefort.model.settings.cluster import RebootSchedule
+from kubefort_coordinator.core.clients.kubernetes import drain as api_drain
+from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.features.reboot import schedule
 
 from tests.bench import busy
@@ -462,6 +465,24 @@ def test_the_flag_that_a_refused_cordon_names_continues(site: Site) -> None:
     refuse(site, is_cordon)
     assert site.end(*REBOOT, "w001", "w002", *SHORT, "--on-drain-timeout=ignore").status == "succeeded"
     assert (rebooted(site), site.events("Cordoned", "Uncordoned")) == (["w001", "w002"], [])
+
+
+@pytest.mark.parametrize("on_timeout", ["ignore", "delete"])
+def test_a_timeout_during_a_refused_eviction_does_what_the_flag_says(
+    site: Site, monkeypatch: pytest.MonkeyPatch, on_timeout: str
+) -> None:
+    site.deploy_on("w001", "w001", "w002", has_budget=True, is_local=True)
+    remove = api_drain.remove
+
+    async def remove_slowly(api: KubernetesClient, pods: list[str], *, delete: bool) -> dict[str, str]:
+        refusals = await remove(api, pods, delete=delete)
+        if len(refusals) == len(pods):
+            await asyncio.sleep(TIMEOUT_S)
+        return refusals
+
+    monkeypatch.setattr(api_drain, "remove", remove_slowly)
+    ended = site.end(*REBOOT, "w001", *SHORT, f"--on-drain-timeout={on_timeout}")
+    assert (ended.status, ended.error, rebooted(site)) == ("succeeded", "", ["w001"])
 
 
 def test_a_cordon_that_is_accepted_late_leaves_the_pods_their_time(site: Site) -> None:

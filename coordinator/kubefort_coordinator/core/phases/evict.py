@@ -183,12 +183,15 @@ class Eviction:
                 progress.leaving.update(pod.uid for pod in view.pods_on(self.name))
             progress.wait = None
             return None
-        delete = node_drain.is_timed_out and self.settings.on_timeout == "delete"
-        return await self._carry_out(view, decision, delete=delete)
+        return await self._carry_out(view, decision, was_timed_out=node_drain.is_timed_out)
 
-    async def _carry_out(self, view: View, decision: DrainDecision, *, delete: bool) -> str:
-        """Remove the pods that the decision lets go, and check the deadlines. Return what to wait for."""
+    async def _carry_out(self, view: View, decision: DrainDecision, *, was_timed_out: bool) -> str:
+        """Remove the pods that the decision lets go, and check the deadlines. Return what to wait for.
+
+        `was_timed_out` says whether the drain had timed out when the decision was made.
+        """
         progress = self._progress
+        delete = was_timed_out and self.settings.on_timeout == "delete"
         refusals = await self._evict_or_delete(decision.remove, delete=delete)
         waits = [f"pod {refusal.pod.full_name} to be evicted ({refusal.reason})" for refusal in refusals]
         waits += [hold.what for hold in decision.holds]
@@ -196,8 +199,10 @@ class Eviction:
         if has_removed_pods:
             self.coordinator.timers.reset("drain-overtime", self.name)
             waits += [f"pod {pod.full_name} to terminate" for pod in decision.remove if pod.uid not in progress.refused]
-        # A drain that stops at its timeout does so even while it makes progress. The others go on while pods leave.
-        if not has_removed_pods or self.settings.on_timeout == "stop":
+        # A drain that stops at its timeout does so even while it makes progress. The others go on while pods leave,
+        # and until a decision has applied `on_timeout`: the timeout can pass during an eviction.
+        is_stuck_after_timeout = was_timed_out and not has_removed_pods
+        if self.settings.on_timeout == "stop" or is_stuck_after_timeout:
             await self._check_deadlines(view, decision, [refusal.pod for refusal in refusals], waits)
         return self._retry_later(waits)
 
