@@ -89,6 +89,7 @@ class Run(Struct, omit_defaults=True):
 
     Attributes:
         hosts: The hosts that the command covers.
+        started: When the command printed its first line. It has made a plan of its own since `planned`.
         warnings: The plan's warnings, or why it was refused.
         downtime: The messages of the plan's losses of the kind "downtime".
         question: What kfctl printed before the operator typed "y". With --yes, it is None.
@@ -101,6 +102,7 @@ class Run(Struct, omit_defaults=True):
     flags: tuple[str, ...] = ()
     planned: float = 0.0
     ended: float = 0.0
+    started: float = 0.0
     warnings: tuple[str, ...] = ()
     downtime: tuple[str, ...] = ()
     question: str | None = None

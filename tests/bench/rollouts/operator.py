@@ -94,6 +94,7 @@ class Operator:
             assert process.stdout is not None
             errors = asyncio.create_task(_answer(process))
             first_line = await process.stdout.readline()
+            run.started = time.time()
         if not self._history.runs:
             self._owners.start_actions()
         self._history.runs.append(run)

@@ -46,14 +46,19 @@ def is_long_running(pod: PodState) -> bool:
 def has_consent(history: History, run: Run, workload: str, node: str, time: float, *, margin_s: float = 0.0) -> bool:
     """Return whether the operator has agreed that a workload's last ready pod leaves `node` at `time`.
 
-    With --yes, the workload must have been fully ready at the cordon, or up to `margin_s` before it.
+    With --yes, the workload must have been fully ready in the plan and at the cordon. With a `margin_s`, it also counts
+    if it was that long before the cordon, and at any time at which the command can have made its own plan.
     """
     if is_ignored(run, workload):
         return True
     is_named = any(workload in message for message in run.downtime)
     if run.question is not None:
         return is_named or workload in run.question
-    if not is_named or not history.is_fully_ready(run.planned, workload):
+    plan_times = [run.planned]
+    if margin_s:
+        plan_times += [pod.time for pod in history.pods if run.planned < pod.time < run.started]
+        plan_times.append(max(run.planned, run.started))
+    if not is_named or not any(history.is_fully_ready(plan_time, workload) for plan_time in plan_times):
         return False
     began = history.cordoned_since(time, node)
     if began is None:  # a refused cordon was skipped

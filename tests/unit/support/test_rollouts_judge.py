@@ -93,6 +93,17 @@ def test_yes_does_not_cover_a_workload_that_lacks_pods_at_the_plan_or_the_cordon
     assert degraded_at(time).offences(question="Upgrade?", **NAMED) == []
 
 
+@pytest.mark.parametrize(("started", "offences"), [(102.0, []), (100.5, ["emptied"])])
+def test_yes_covers_a_workload_that_recovers_before_the_commands_own_plan(started: float, offences: list[str]) -> None:
+    story = Story("w1", "w1")
+    story.pod(50.0, "db-1", is_ready=False)
+    story.pod(101.0, "db-1", is_ready=True)
+    story.cordon(110.0, "w1")
+    story.evict(111.0, "db-0")
+    story.evict(111.1, "db-1")
+    assert story.offences(started=started, **NAMED) == offences
+
+
 def test_a_sibling_that_fails_just_before_the_eviction_is_no_offence() -> None:
     assert degraded_at(110.9).offences() == []
 
