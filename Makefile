@@ -188,7 +188,7 @@ parity: $(READY) ## Compare the generated files with kubeadm's, for the oldest a
 	env --unset=PYTHONDONTWRITEBYTECODE $(BIN)/pytest -q --timeout 2400 tests/parity -m "not slow"
 
 .PHONY: e2e
-e2e: $(READY) ## Run what CI runs on real hosts: parity, failover times, and the core of the gate (root)
+e2e: $(READY) ## Run what CI runs on real hosts: parity, failover times, and the core of the release suite (root)
 	$(NEEDS_ROOT)
 	@$(MAKE) --no-print-directory -j2 TOGETHER=1 parity deb lab-prepare
 	@$(MAKE) --no-print-directory timing
@@ -196,7 +196,7 @@ e2e: $(READY) ## Run what CI runs on real hosts: parity, failover times, and the
 	@$(PYTHON) -m tests.gate --core --again
 
 .PHONY: gate gate-requirements
-gate: $(if $(SOURCE),gate-requirements) deb ## Run the journeys that a release must pass (root); variables: ONLY (journeys, or JOURNEY/SCENARIO), AGAIN, SOURCE (lab or official)
+gate: $(if $(SOURCE),gate-requirements) deb ## Run the release suite: the journeys that a release must pass (root); variables: ONLY (journeys, or JOURNEY/SCENARIO), AGAIN, SOURCE (lab or official)
 	$(NEEDS_ROOT)
 	@$(PYTHON) -m tests.gate $(if $(SOURCE),--source='$(SOURCE)') $(if $(AGAIN),--again) $(ONLY)
 
@@ -222,8 +222,9 @@ results: $(READY) ## Show the last result of each file of the extended suite
 bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## Run all benchmarks in sequence (root)
 
 .PHONY: bench-release
-bench-release: deb ## Run and record the benchmarks that lead docs/measured.md (root, two hours); variables: ONLY, AGAIN
+bench-release: deb ## Run and record the benchmarks that lead docs/measured.md (root, over two hours); variables: ONLY, AGAIN
 	$(NEEDS_ROOT)
+	@sh packaging/apt-needs ip=iproute2 unshare=util-linux
 	@$(PYTHON) -m tests.tools.bench_record $(if $(AGAIN),--again) $(ONLY)
 
 bench-%: deb ## Run one benchmark; the last line of its output is JSON (root)

@@ -31,6 +31,66 @@ validation:
 
 nav:
   - Home: index.md
+  - Get started:
+      - tasks/install.md
+      - tasks/create-cluster.md
+      - tasks/small-clusters.md
+      - tasks/first-application.md
+      - tasks/adopt-kubeadm.md
+      - tasks/air-gap.md
+  - Add and remove hosts:
+      - tasks/add-nodes.md
+      - tasks/grow.md
+      - tasks/unattended-joins.md
+      - tasks/node-pools.md
+      - tasks/drain-and-pause.md
+      - tasks/remove-nodes.md
+      - tasks/change-addresses.md
+  - Upgrade and patch:
+      - tasks/upgrade.md
+      - tasks/roll-back.md
+      - tasks/upgrade-component.md
+      - tasks/self-upgrade.md
+      - tasks/reboots.md
+      - tasks/rollouts.md
+  - Prepare for failures:
+      - tasks/backups.md
+      - tasks/three-coordinators.md
+      - tasks/shutdown.md
+      - tasks/power.md
+      - tasks/fencing.md
+  - Monitor and troubleshoot:
+      - tasks/dashboard.md
+      - tasks/monitoring.md
+      - tasks/troubleshoot.md
+      - tasks/support-bundle.md
+  - Configure the cluster:
+      - tasks/change-settings.md
+      - tasks/addons.md
+      - tasks/run-modes.md
+      - tasks/kubelet.md
+      - tasks/container-runtime.md
+      - tasks/containerd.md
+      - tasks/registries-and-proxy.md
+      - tasks/files.md
+      - tasks/external-ca-etcd.md
+  - Set up the network:
+      - tasks/virtual-ip.md
+      - tasks/load-balancer.md
+      - tasks/service-addresses.md
+      - tasks/bgp.md
+      - tasks/racks.md
+      - tasks/kube-proxy.md
+      - tasks/addon-examples.md
+  - Secure the cluster:
+      - tasks/user-access.md
+      - tasks/operators-and-tokens.md
+      - tasks/certificates.md
+      - tasks/audit.md
+      - tasks/signing.md
+  - Work remotely and automate:
+      - tasks/laptop.md
+      - tasks/automation.md
   - Disaster recovery:
       - recovery/index.md
       - Restore a cluster: recovery/restore.md
@@ -44,58 +104,6 @@ nav:
       - Missing or replaced disk: recovery/missing-disk.md
       - Stuck or failed operation: recovery/failed-operation.md
       - Compromised host or key: recovery/compromised.md
-  - Tasks:
-      - tasks/install.md
-      - tasks/create-cluster.md
-      - tasks/first-application.md
-      - tasks/air-gap.md
-      - tasks/signing.md
-      - tasks/containerd.md
-      - tasks/adopt-kubeadm.md
-      - tasks/small-clusters.md
-      - tasks/grow.md
-      - tasks/racks.md
-      - tasks/add-nodes.md
-      - tasks/node-pools.md
-      - tasks/unattended-joins.md
-      - tasks/remove-nodes.md
-      - tasks/drain-and-pause.md
-      - tasks/change-addresses.md
-      - tasks/backups.md
-      - tasks/rollouts.md
-      - tasks/upgrade.md
-      - tasks/roll-back.md
-      - tasks/upgrade-component.md
-      - tasks/self-upgrade.md
-      - tasks/reboots.md
-      - tasks/shutdown.md
-      - tasks/power.md
-      - tasks/fencing.md
-      - tasks/change-settings.md
-      - tasks/laptop.md
-      - tasks/automation.md
-      - tasks/files.md
-      - tasks/addons.md
-      - Pod network examples: tasks/addon-examples.md
-      - tasks/registries-and-proxy.md
-      - tasks/kubelet.md
-      - tasks/kube-proxy.md
-      - tasks/run-modes.md
-      - tasks/container-runtime.md
-      - tasks/load-balancer.md
-      - tasks/service-addresses.md
-      - tasks/bgp.md
-      - tasks/virtual-ip.md
-      - tasks/certificates.md
-      - tasks/external-ca-etcd.md
-      - tasks/three-coordinators.md
-      - tasks/user-access.md
-      - tasks/operators-and-tokens.md
-      - tasks/audit.md
-      - tasks/monitoring.md
-      - tasks/dashboard.md
-      - tasks/troubleshoot.md
-      - tasks/support-bundle.md
   - Concepts:
       - concepts/architecture.md
       - security.md

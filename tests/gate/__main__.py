@@ -81,13 +81,13 @@ def main() -> int:
 
     names_only_scenarios = options.only and all(name in scenarios for name in options.only)
     if names_only_scenarios:
-        print("Single scenarios do not count for the gate.", flush=True)
+        print("Single scenarios do not count for the release suite.", flush=True)
         os.execv(sys.executable, [sys.executable, *arguments(options.only)])
     if unknown := [name for name in options.only if name not in routes]:
         expected = "\n  ".join([f"journeys ({', '.join(routes)}), or only scenarios:", *scenarios])
         parser.error(f"cannot run {unknown[0]}: expected {expected}")
     if callers_settings:
-        parser.error(f"cannot run the gate: {callers_settings[0]} changes what it tests; unset it")
+        parser.error(f"cannot run the release suite: {callers_settings[0]} changes what it tests; unset it")
 
     if options.only:
         names = options.only

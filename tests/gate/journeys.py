@@ -1,4 +1,4 @@
-"""The gate: the journeys that a release must pass. Whatever is added here displaces something else.
+"""The release suite: the journeys that a release must pass. Whatever is added here displaces something else.
 
 A journey builds one cluster, and takes it through its scenarios in order. A scenario gets a healthy cluster and hands a
 healthy one back, so it can also run alone: `make gate ONLY=quickstart/all_hosts_lose_power`.

@@ -81,7 +81,7 @@ def _load_modules() -> str | None:
 def blocker(source: str, only: Sequence[str] = ()) -> str | None:
     """Return why the journeys in `only` (default: all) cannot run from this source, and what to do; or None."""
     if source not in SOURCES:
-        return f"cannot run the gate: SOURCE is {source!r}, expected {LAB} (the default) or {OFFICIAL}"
+        return f"cannot run the release suite: SOURCE is {source!r}, expected {LAB} (the default) or {OFFICIAL}"
     if source == LAB:
         return None
     journeys = {name.partition("/")[0] for name in only}
@@ -89,7 +89,7 @@ def blocker(source: str, only: Sequence[str] = ()) -> str | None:
 
     errors = unreachable((*URLS, *ADDON_URLS) if with_addons else URLS)
     if errors:
-        lines = ["cannot run the gate with SOURCE=official: this machine does not reach the official sites"]
+        lines = ["cannot run the release suite with SOURCE=official: this machine does not reach the official sites"]
         lines += [f"  {urlsplit(url).netloc}: {error} ({url})" for url, error in errors.items()]
         lines.append("Run it on a machine with internet access. `make gate` without SOURCE needs none of these sites.")
         return "\n".join(lines)

@@ -1,4 +1,4 @@
-"""Run the journeys that have not passed on this state of the product, and say whether the gate has passed.
+"""Run the journeys that have not passed on this state of the product, and say whether the release suite has.
 
 RESULTS has a file for each journey, product and machine, so that no run and no copy overwrites an earlier failure.
 `make gate` also keeps those of the current product in RECORD, which is committed, so that another clone can go on.
@@ -45,12 +45,12 @@ class Gate:
         if official:
             self._results = OFFICIAL_RESULTS
             self._record = OFFICIAL_RECORD
-            self._title = "The official gate"
+            self._title = "The official release suite"
             self._command = "make gate SOURCE=official"
         else:
             self._results = RESULTS
             self._record = RECORD
-            self._title = "The gate"
+            self._title = "The release suite"
             self._command = "make gate"
 
     def result(self, name: str) -> Result | None:
@@ -121,7 +121,7 @@ class Gate:
         result = replace(result, seconds=round(time.monotonic() - started), reason=failure, ran=ran)
         if record.digest(self._top) != self._product:
             record.write(file, {name: replace(result, reason="the product changed during the run")})
-            raise SystemExit("the product has changed since the gate started; run it again")
+            raise SystemExit("the product has changed since the release suite started; run it again")
         record.write(file, {name: replace(result, result="failed" if failure else "passed")})
 
     def _earlier_failures(self, name: str) -> tuple[str, ...]:

@@ -23,16 +23,24 @@ from tests.tools import record
 
 RECORD = "tests/bench/results.json"
 LIMIT_MINUTES = 60
-SETTINGS = (*record.SETTINGS, "HOSTS", "MINUTES", "ROLLBACK_MINUTES", "ATTACKS", "ALONE")
+SETTINGS = (
+    *record.SETTINGS,
+    *("HOSTS", "MINUTES", "ROLLBACK_MINUTES", "ATTACKS", "ALONE"),
+    *("CLUSTERS", "CLUSTER", "JOBS", "REJUDGE"),
+)
 """Variables that would change what a benchmark measures, as do those that start with BENCH_."""
 
 
 @dataclass(frozen=True)
 class Benchmark:
-    """A module of tests/bench, by the name in its make target, and the variables with which a release runs it."""
+    """A module of tests/bench, by the name in its make target, and the variables with which a release runs it.
+
+    With `fails_on_missed_goal`, its exit code is 1 also after a complete run that has missed a goal.
+    """
 
     name: str
     settings: dict[str, str] = field(default_factory=dict)
+    fails_on_missed_goal: bool = False
 
     @property
     def command(self) -> str:
@@ -47,17 +55,22 @@ HEADLINE = (
     Benchmark("idle", {"BENCH_SECONDS": "90"}),
     Benchmark("busy"),
     Benchmark("tenant", {"ALONE": "0"}),
+    Benchmark("rollouts", fails_on_missed_goal=True),
 )
 
 
 class Measurement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A benchmark's last run. `product` is the digest that the gate records too, and `line` is the benchmark's JSON."""
+    """A benchmark's last run. `product` is the digest that the release suite records too, and `line` is its JSON.
+
+    `replaced` counts the earlier results for the same product, which this one has replaced.
+    """
 
     date: str
     command: str
     product: str
     seconds: int
     line: dict[str, Any]
+    replaced: int = 0
 
 
 def load(top: Path) -> dict[str, Measurement]:
@@ -66,19 +79,26 @@ def load(top: Path) -> dict[str, Measurement]:
 
 
 def _measure(top: Path, benchmark: Benchmark, product: str) -> str:
-    """Run and record one benchmark. Return why it failed, or ""."""
+    """Run and record one benchmark. Return why it failed, and whether it is recorded, or ""."""
     log, started = top / "build/results/bench" / f"{benchmark.name}.log", time.monotonic()
     with patch.dict(os.environ, benchmark.settings):
         failure, _ = record.execute(top, ("-m", f"tests.bench.{benchmark.name.replace('-', '_')}"), log, LIMIT_MINUTES)
     if record.digest(top) != product:  # the package was built before this run
         raise SystemExit("the product has changed since the benchmarks started; run them again")
     lines = [line for line in log.read_text(errors="replace").splitlines() if line.startswith('{"bench": ')]
-    if failure or not lines:
-        return failure or "no line of JSON"
+    # A bad figure is recorded too. Otherwise the pages would keep an older and better one.
+    is_complete = bool(lines) and (not failure or benchmark.fails_on_missed_goal)
+    if not is_complete:
+        return f"failed, and not recorded: {failure or 'no line of JSON'}"
     seconds = round(time.monotonic() - started)
-    found = Measurement(record.today(), benchmark.command, product, seconds, json.loads(lines[-1]))
-    record.write(top / RECORD, load(top) | {benchmark.name: found})
+    recorded = load(top)
+    last = recorded.get(benchmark.name)
+    replaced = last.replaced + 1 if last and last.product == product else 0
+    measurement = Measurement(record.today(), benchmark.command, product, seconds, json.loads(lines[-1]), replaced)
+    record.write(top / RECORD, recorded | {benchmark.name: measurement})
     print(f"  recorded after {seconds / 60:.1f} min", flush=True)
+    if failure:
+        return f"recorded, but it has missed a goal or left something unmeasured: {failure}"
     return ""
 
 
@@ -91,7 +111,7 @@ def run(top: Path, chosen: Sequence[Benchmark], *, again: bool = False) -> int:
         if last and (last.product, last.command) == (product, benchmark.command) and not again:
             print("recorded for this product; AGAIN=1 runs it")
         elif failure := _measure(top, benchmark, product):
-            print(f"  failed, and not recorded: {failure}", flush=True)
+            print(f"  {failure}", flush=True)
             failed.append(benchmark.name)
     print(f"Failed: {' '.join(failed)}" if failed else "Nothing failed.")
     print(f"If {RECORD} has changed, run `make generate`, and commit it with the pages.")

@@ -42,8 +42,8 @@ def _current(record: dict[str, Result], journeys: tuple[Journey, ...]) -> dict[s
 
 
 def _official(record: dict[str, Result], gate: dict[str, Result]) -> str:
-    """Return a paragraph about the gate with the official binaries and images."""
-    subject = "The gate with the official binaries and images (`make gate SOURCE=official`)"
+    """Return a paragraph about the release suite with the official binaries and images."""
+    subject = "The release suite with the official binaries and images (`make gate SOURCE=official`)"
     if not record:
         return f"{subject} has **never run**."
     passed = {name: each for name, each in _current(record, OFFICIAL_JOURNEYS).items() if each.result == "passed"}
@@ -66,9 +66,10 @@ def render(gate: dict[str, Result], extended: dict[str, Result], official: dict[
     gate = _current(gate, JOURNEYS)
     passed = sum(each.result == "passed" for each in gate.values())
     if passed == len(JOURNEYS):
-        text = f"The gate passed on one build ({_period(gate)})."
+        text = f"The release suite passed on one build ({_period(gate)})."
     else:
-        text = f"**The gate is not complete:** {passed} of its {len(JOURNEYS)} journeys have passed on the last build."
+        text = f"**The release suite is not complete:** {passed} of its {len(JOURNEYS)} journeys have passed"
+        text += " on the last build."
     if extended:
         counts = collections.Counter(each.result for each in extended.values()).most_common()
         results = ", ".join(f"{count} {name}" for name, count in counts)
@@ -82,7 +83,7 @@ def render(gate: dict[str, Result], extended: dict[str, Result], official: dict[
             rows.append(f"| {title} | {' | '.join(cells)} |\n")
     text += "\n"
     if rows:
-        text += "\n| | In the gate | Only in the extended suite |\n|---|---|---|\n" + "".join(rows)
+        text += "\n| | In the release suite | Only in the extended suite |\n|---|---|---|\n" + "".join(rows)
     text += about_official
     failed = [f"| `{path}` | {each.reason} |\n" for path, each in extended.items() if each.result != "passed"]
     if failed:

@@ -65,6 +65,7 @@ TERMS = {
     r"(some|no|any|every)body|whoever": "the subject's name",
     r"he|his|him": "the subject's name",
     r"for ever": "forever",
+    r"release gates?": "release suite",
 }
 """A regular expression for whole words, in lower case → what to write instead."""
 
@@ -78,6 +79,9 @@ AREAS = {
     "docs": ("docs/**/*.md", "*.md"),
     "tests": ("tests/**/*.py",),
 }
+
+CODE_OR_LINK = re.compile(r"```.*?```|`[^`]*`|\]\([^)]*\)|make gate", re.DOTALL)
+BARE_GATE = re.compile(r"(?<!health )(?<!feature )(?<![\w/-])gates?(?![\w/-])", re.IGNORECASE)
 
 
 def violations(line: str) -> list[str]:
@@ -97,6 +101,34 @@ def test_non_standard_terms_are_found(line: str) -> None:
 @pytest.mark.parametrize("line", ["certificate-authority-data", "the legacy flag", "a well-known port", "recommend"])
 def test_standard_terms_are_accepted(line: str) -> None:
     assert violations(line) == []
+
+
+def bare_gates(text: str) -> list[str]:
+    """Return each "gate" in prose that is not a health gate or a feature gate, with the text before it."""
+    prose = " ".join(CODE_OR_LINK.sub("", text).split())
+    return [prose[max(match.start() - 40, 0) : match.end()] for match in BARE_GATE.finditer(prose)]
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("A release must pass [the gate](testing.md#the-gate).", 1),
+        ("| Gates |", 1),
+        ("The [health\ngates](#health-gates), a feature gate and a gateway", 0),
+        ("Run `make gate`, or pass --gate-timeout.", 0),
+    ],
+)
+def test_a_bare_gate_is_found(text: str, count: int) -> None:
+    assert len(bare_gates(text)) == count
+
+
+def test_gate_means_a_health_gate_in_the_pages_and_the_help() -> None:
+    """The help of kfctl is among the pages, as docs/reference/kfctl.md."""
+    pages = [path for pattern in (*AREAS["docs"], "tests/README.md") for path in sorted(ROOT.glob(pattern))]
+    texts = {str(path.relative_to(ROOT)): path.read_text() for path in pages}
+    texts["make help"] = "\n".join(re.findall(r" ## (.*)", (ROOT / "Makefile").read_text()))
+    problems = [f"{name}: {phrase}" for name, text in texts.items() for phrase in bare_gates(text)]
+    assert not problems, "write 'health gate' or 'release suite':\n" + "\n".join(problems)
 
 
 @pytest.mark.parametrize("area", AREAS)

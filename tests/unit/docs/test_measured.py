@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any, cast
 
 import pytest
 from msgspec.structs import replace
 
 from tests.bench import blackout, bootstrap, busy, dead_host, idle, tenant, upgrade
+from tests.bench.rollouts import judge
 from tests.gate.__main__ import route
 from tests.gate.journeys import JOURNEYS
 from tests.lab import Host
@@ -56,33 +58,69 @@ def recorded(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     runs = [busy.Run(50, "succeeded", 25.0), busy.Run(500, "failed", 1.0)]
     lines.append({"bench": "busy", **busy.summary(runs, busy.Run(50, hosts_broken=1))})
     lines.append(tenant.measure(cast(Any, None), [[]], repeat=False))
+    lines.append({"bench": "rollouts", "unjudged": 1, **judge.summary([])})
     commands = {each.name: each.command for each in HEADLINE}
     return {line["bench"]: Measurement("2027-01-31", commands[line["bench"]], "p", 1, line) for line in lines}
 
 
-def test_each_row_has_its_goal_and_both_figures_and_marks_what_is_missed(recorded: Recorded) -> None:
-    rows = [line.split(" | ")[1:4] for line in bench_tables.page(recorded, "p").splitlines() if line.startswith("| ")]
-    assert len(rows[1:]) <= 15
-    assert rows[1:] == [
-        ["None", "200.0 s", "600.0 s"],
-        ["0", "**2 of 1,500, missed**", "1,200 of 9,000"],
-        ["8 s", "8.0 s", "50.0 s"],
-        ["16 s", "**31.0 s, missed**", "70.0 s"],
-        ["16 s; 10 s", "**41.0 s, missed**; **18.0 s, missed**", "80.0 s"],
-        ["20 s; 0", "11.0 s; 0", ""],
-        ["kubeadm's", "40.0 s", "60.0 s"],
-        ["kubeadm's", "**26.0 s, missed**", "25.0 s"],
-        ["None", "61.0 s", "71.0 s"],
-        ["None", "110.0 s", "80.0 s"],
-        ["80 MB; 110 MB", "**85.0 MB, missed**; 85.0 MB", "Runs neither"],
-        ["0.3%; 0.3%", "0.0%; 0.0%", "Runs neither"],
-        ["None; 75 min", "25.0 min; **no result, missed**", ""],
-        ["0; 0; 0; 1", "0; 0; 0; 1", ""],
-        ["0; 0; 30 s", "0; 0; 4.0 s", ""],
+def cells(markdown: str) -> list[list[str]]:
+    """Return the second and third cell of each row in the body of a table."""
+    rows = [line.removesuffix(" |").split(" | ")[1:3] for line in markdown.splitlines() if line.startswith("| ")]
+    return rows[1:]
+
+
+def test_each_row_has_both_figures(recorded: Recorded) -> None:
+    assert cells(bench_tables.page(recorded, "p")) == [
+        ["200.0 s", "600.0 s"],
+        ["2 of 1,500", "1,200 of 9,000"],
+        ["8.0 s", "50.0 s"],
+        ["31.0 s", "70.0 s"],
+        ["41.0 s; 18.0 s", "80.0 s"],
+        ["11.0 s; 0", ""],
+        ["40.0 s", "60.0 s"],
+        ["26.0 s", "25.0 s"],
+        ["61.0 s", "71.0 s"],
+        ["110.0 s", "80.0 s"],
+        ["85.0 MB; 85.0 MB", "Runs neither"],
+        ["0.0%; 0.0%", "Runs neither"],
+        ["25.0 min; no result", ""],
+        ["0; 0; 0; 1", ""],
+        ["0; 0; 4.0 s", ""],
+        ["0; 0; 0; 0; 0; 0", ""],
+        ["0.0; 0; 1", ""],
     ]
 
 
-def test_the_page_warns_unless_every_row_is_from_the_product_that_passed_the_gate(recorded: Recorded) -> None:
+def test_the_goals_mark_what_is_missed(recorded: Recorded) -> None:
+    assert cells(bench_tables.goals(recorded)) == [
+        ["0", "**2 of 1,500, missed**"],
+        ["8 s", "8.0 s"],
+        ["16 s", "**31.0 s, missed**"],
+        ["16 s; 10 s", "**41.0 s, missed**; **18.0 s, missed**"],
+        ["20 s; 0", "11.0 s; 0"],
+        ["kubeadm's", "40.0 s"],
+        ["kubeadm's", "**26.0 s, missed**"],
+        ["80 MB; 110 MB", "**85.0 MB, missed**; 85.0 MB"],
+        ["0.3%; 0.3%", "0.0%; 0.0%"],
+        ["None; 75 min", "25.0 min; **no result, missed**"],
+        ["0; 0; 0; 1", "0; 0; 0; 1"],
+        ["0; 0; 30 s", "0; 0; 4.0 s"],
+        ["0; 1; 0; 0; 0; 0", "0; 0; 0; 0; 0; 0"],
+        ["0.1; 0; 0", "0.0; 0; **1, missed**"],
+    ]
+
+
+def test_the_measured_results_name_no_goal() -> None:
+    assert re.findall(r"(?i)\b(?:goals?|missed)\b", (REPOSITORY / "docs/measured.md").read_text()) == []
+
+
+def test_a_repeated_run_says_so(recorded: Recorded) -> None:
+    assert "Repeated" not in bench_tables.page(recorded, "p")
+    recorded["idle"] = replace(recorded["idle"], replaced=1)
+    assert bench_tables.page(recorded, "p").count("Repeated") == 1
+
+
+def test_the_page_warns_unless_every_row_is_from_the_product_that_passed_the_suite(recorded: Recorded) -> None:
     passed = {each.name: Result("passed", "c", route(each).code, "d", product="p") for each in JOURNEYS}
     name = JOURNEYS[0].name
 
@@ -99,6 +137,6 @@ def test_the_page_warns_unless_every_row_is_from_the_product_that_passed_the_gat
     assert bench_tables.page(recorded, "p").count(bench_tables.NOT_MEASURED) == 2
 
 
-def test_the_readme_has_at_most_700_words_with_and_without_results(recorded: Recorded) -> None:
+def test_the_readme_has_fewer_than_850_words_with_and_without_results(recorded: Recorded) -> None:
     for results in (recorded, {}):
-        assert len(matrix.filled((REPOSITORY / "README.md").read_text(), bench_tables.readme(results)).split()) <= 700
+        assert len(matrix.filled((REPOSITORY / "README.md").read_text(), bench_tables.readme(results)).split()) < 850

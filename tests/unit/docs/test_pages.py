@@ -214,6 +214,13 @@ def test_the_ports_page_lists_the_table_of_ports() -> None:
     ]
 
 
+def test_the_home_page_lists_the_tasks_in_the_order_of_the_navigation() -> None:
+    navigation = re.findall(r"tasks/[\w-]+\.md", (REPOSITORY / "mkdocs.yml").read_text())
+    home = re.findall(r"^- \[.*\]\((tasks/.*)\)$", (REPOSITORY / "docs/index.md").read_text(), re.MULTILINE)
+    assert home == navigation
+    assert home[0] == "tasks/install.md"
+
+
 def test_the_link_check_finds_missing_files_and_anchors(tmp_path: Path) -> None:
     (tmp_path / "docs").mkdir()
     (tmp_path / "docs/a.md").touch()

@@ -55,6 +55,22 @@ def test_a_failure_is_not_recorded_and_the_run_goes_on(top: Path, code: str) -> 
     assert [*runs(top)] == ["b"]
 
 
+@pytest.mark.parametrize(("code", "recorded"), [(COUNTS, ["b"]), ("", [])], ids=["missed goal", "crash"])
+def test_a_missed_goal_is_recorded_and_fails_the_run(top: Path, code: str, recorded: list[str]) -> None:
+    write(top, "tests/bench/b.py", f"{code}raise SystemExit(1)")
+    assert bench_record.run(top, [Benchmark("b", fails_on_missed_goal=True)]) == 1
+    assert list(runs(top)) == recorded
+
+
+def test_a_result_counts_those_that_it_has_replaced_for_the_same_product(top: Path) -> None:
+    for replaced in range(3):
+        bench_record.run(top, [B], again=True)
+        assert bench_record.load(top)["b"].replaced == replaced
+    write(top, "agent/a.py", "")
+    bench_record.run(top, [B])
+    assert bench_record.load(top)["b"].replaced == 0
+
+
 def test_nothing_is_recorded_if_the_product_changes_meanwhile(top: Path) -> None:
     write(top, "tests/bench/b.py", f"{COUNTS}os.mkdir('agent'); open('agent/a.py', 'w')")
     with pytest.raises(SystemExit):

@@ -215,7 +215,7 @@ def test_a_failure_is_remembered_across_another_product_and_a_changed_journey(to
 
 def test_the_matrix_counts_only_the_journeys_as_they_are_now() -> None:
     passed = {each.name: record.Result("passed", "c", route(each).code, "d") for each in JOURNEYS}
-    assert "The gate passed" in matrix.render(passed, {})
+    assert "The release suite passed" in matrix.render(passed, {})
     last = passed.pop(JOURNEYS[-1].name)
     for other in ({"deleted": last}, {JOURNEYS[-1].name: replace(last, code="older")}):
         assert "not complete" in matrix.render(passed | other, {})
