@@ -16,6 +16,8 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.lab import proxy
+
 pytest.register_assert_rewrite("tests.support", "tests.gate")
 
 GRACE_S = 60.0
@@ -47,6 +49,7 @@ def no_own_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    proxy.hide()
     # pytest captures stderr during tests, but not this duplicate.
     config.stash[_stderr] = os.dup(sys.__stderr__.fileno() if sys.__stderr__ else 2)
 

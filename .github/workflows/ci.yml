@@ -24,7 +24,7 @@ jobs:
       - name: Free disk space for the lab
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache
       - name: Run the tests
-        run: sudo --set-home env KUBEFORT_LAB_SOURCE=packages .ci/run
+        run: sudo --set-home .ci/run
       - name: Make the hosts' logs readable
         if: failure()
         run: sudo chmod -R a+rX build

@@ -20,7 +20,14 @@ from tests.tools import record
 
 TESTS = "tests/gate/test_journeys.py"
 SCENARIOS = [f"{journey.name}/{scenario.__name__}" for journey in OFFICIAL_JOURNEYS for scenario in journey.scenarios]
-SETTINGS = ("STEP", "KUBEFORT_SEED", "PYTEST_ADDOPTS", artifacts.VERSIONS_VARIABLE, bundle.OFFICIAL_VARIABLE)
+SETTINGS = (
+    "STEP",
+    "KUBEFORT_SEED",
+    "PYTEST_ADDOPTS",
+    artifacts.SOURCE_VARIABLE,
+    artifacts.VERSIONS_VARIABLE,
+    bundle.OFFICIAL_VARIABLE,
+)
 """Variables that would change what a journey tests."""
 
 
@@ -49,6 +56,8 @@ def use_official_bundles(product: str) -> None:
     default = versions.parse(versions.pinned(versions.DEFAULT))
     previous = versions.pinned(f"v1.{default.minor - 1}")
     os.environ[artifacts.VERSIONS_VARIABLE] = f"{previous} {default}"
+    # These versions are not packaged, and some scenarios need binaries besides the bundle's, such as kubeadm.
+    os.environ[artifacts.SOURCE_VARIABLE] = "official"
     directory = paths.cache() / "bundles-official" / product
     for outdated in set(directory.parent.glob("*")) - {directory}:
         shutil.rmtree(outdated)

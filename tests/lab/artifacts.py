@@ -1,10 +1,10 @@
-"""Kubernetes, etcd and CoreDNS binaries for the lab, from the first source that has them.
+"""Kubernetes, etcd and CoreDNS binaries for the lab, from the source that KUBEFORT_LAB_SOURCE names.
 
-1. official: dl.k8s.io, and the etcd and CoreDNS releases on GitHub that kubeadm of that version names. Any version.
-   etcd 3.5 is at least 3.5.26.
-2. packages: Kubernetes and CoreDNS from conda-forge (conda-packages.txt pins them), etcd from Debian.
+- packages, the default: Kubernetes and CoreDNS from conda-forge (conda-packages.txt pins them), etcd from Debian.
+- official: dl.k8s.io, and the etcd and CoreDNS releases on GitHub that kubeadm of that version names. Any version.
+  etcd 3.5 is at least 3.5.26.
 
-Set KUBEFORT_LAB_SOURCE to `official` or `packages` to use only that source.
+What this machine can reach never decides, so that a command tests the same binaries everywhere.
 """
 
 from __future__ import annotations
@@ -20,8 +20,9 @@ from pathlib import Path
 
 from tests.lab import conda, debian, download
 from tests.lab.paths import build_once, cache
-from tests.lab.shell import LabError, run, say, step
+from tests.lab.shell import LabError, run, step
 
+SOURCE_VARIABLE = "KUBEFORT_LAB_SOURCE"
 VERSIONS_VARIABLE = "KUBEFORT_LAB_UPGRADE"
 """`make gate SOURCE=official` sets this variable, to replace the next two versions."""
 PREVIOUS_MINOR, CURRENT = (os.environ.get(VERSIONS_VARIABLE) or "v1.33.4 v1.34.3").split()
@@ -30,7 +31,7 @@ PREVIOUS_PATCH = "v1.34.0"
 OLDEST = "v1.29.4"
 """The oldest minor version that Kubefort supports. It runs on bookworm hosts."""
 OFFICIAL_ONLY = ("v1.35.6", "v1.36.2")
-"""Versions that are not packaged, and that the kubeadm parity tests add if the official downloads are reachable."""
+"""Versions that are not packaged, and that the kubeadm parity tests add if the source is `official`."""
 
 KUBERNETES = (
     "kube-apiserver",
@@ -65,9 +66,9 @@ def minor(version: str) -> int:
 
 
 def every_minor() -> tuple[str, ...]:
-    """Return the newest patch release of each minor version that this machine can get, oldest first."""
+    """Return the newest patch release of each minor version that the source has, oldest first."""
     versions = list(PACKAGED)
-    if "official" in sources():
+    if source() == "official":
         versions += OFFICIAL_ONLY
     newest_by_minor = {minor(version): version for version in versions}  # a later version replaces an earlier one
     return tuple(newest_by_minor.values())
@@ -78,37 +79,20 @@ def suite(version: str) -> str:
     return "bookworm" if minor(version) <= minor(OLDEST) else "trixie"
 
 
-@functools.cache
-def sources() -> tuple[str, ...]:
-    """Return the names of the sources to try, in order. Raises LabError for an unknown KUBEFORT_LAB_SOURCE."""
-    if chosen := os.environ.get("KUBEFORT_LAB_SOURCE"):
-        if chosen not in _SOURCES:
-            raise LabError(f"KUBEFORT_LAB_SOURCE is {chosen!r}, expected {' or '.join(_SOURCES)}")
-        return (chosen,)
-    try:
-        # Find out whether this machine reaches the official downloads.
-        download.text(f"{_official_url(CURRENT, 'kubelet')}.sha256", timeout=5)
-    except LabError:
-        return ("packages",)
-    return tuple(_SOURCES)
+def source() -> str:
+    """Return the name of the source of binaries. Raises LabError for an unknown KUBEFORT_LAB_SOURCE."""
+    chosen = os.environ.get(SOURCE_VARIABLE) or "packages"
+    if chosen not in _SOURCES:
+        raise LabError(f"{SOURCE_VARIABLE} is {chosen!r}, expected {' or '.join(_SOURCES)}")
+    return chosen
 
 
 def fetch_binaries(version: str) -> Path:
     """Return a directory with the KUBERNETES binaries of `version`, etcd, etcdctl, etcdutl (from 3.5) and coredns.
 
-    Raises LabError, with the error of each source, if no source has them.
+    Raises LabError if the source does not have them.
     """
-    errors = []
-    for source in sources():
-        try:
-            target = cache() / "binaries" / source / version
-            return build_once(target, functools.partial(_fetch, source, version))
-        except download.ChecksumMismatch:
-            raise  # the next source must not cover this up
-        except LabError as error:
-            say(f"no Kubernetes {version} from source {source}: {error}")
-            errors.append(f"{source}: {error}")
-    raise LabError(f"cannot get Kubernetes {version}: {'; '.join(errors)}")
+    return build_once(cache() / "binaries" / source() / version, functools.partial(_fetch, version))
 
 
 def helm(version: str = CURRENT) -> Path:
@@ -148,15 +132,18 @@ def version_of(binary: Path) -> str:
     return str(re.findall(r"\d+\.\d+\.\d+", run(binary, "--version"))[0])
 
 
-def _fetch(source: str, version: str, target: Path) -> None:
-    with step(f"fetching Kubernetes {version} ({source})"):
-        _SOURCES[source](version, target)
+def _fetch(version: str, target: Path) -> None:
+    with step(f"fetching Kubernetes {version} ({source()})"):
+        _SOURCES[source()](version, target)
 
 
 def _from_packages(version: str, target: Path) -> None:
     """Link the binaries into `target`: Kubernetes and CoreDNS from conda-forge, and etcd from Debian."""
     if version not in PACKAGED:
-        raise LabError(f"{version} is not packaged; the packaged versions are {', '.join(PACKAGED)}")
+        raise LabError(
+            f"cannot get Kubernetes {version}: the packaged versions are {', '.join(PACKAGED)}; "
+            f"to download another, set {SOURCE_VARIABLE}=official"
+        )
     needed_package = re.compile(rf"kubernetes-\w+-{re.escape(version[1:])}-|coredns-")
     pins = [pin for pin in _PINS if needed_package.match(pin.filename)]
     with ThreadPoolExecutor() as pool:

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from tests.lab import artifacts, bundle, image, rootfs
+from tests.lab import artifacts, bundle, image, proxy, rootfs
 from tests.lab.archive import Image, write
 from tests.lab.paths import build_once
 from tests.lab.shell import run, step
@@ -64,7 +64,8 @@ def _host_image_with_stream(suite: str) -> str:
     install = "apt-get -qq update && apt-get -qq install -y --no-install-recommends libnginx-mod-stream"
     run("docker", "rm", "-f", container, check=False)
     options = ("--name", container, "--network=host", "--entrypoint=/bin/sh")
-    run("docker", "run", *options, base, "-c", install, timeout=300)
+    variables = [f"--env={name}={value}" for name, value in proxy.variables().items()]
+    run("docker", "run", *options, *variables, base, "-c", install, timeout=300)
     run("docker", "commit", container, name, timeout=300)
     run("docker", "rm", container)
     return name

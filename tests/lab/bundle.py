@@ -60,7 +60,7 @@ def ensure(version: str, etcd_suite: str | None = None) -> Path:
     if official_directory and not etcd_suite:
         return build_once(Path(official_directory, version), functools.partial(_download, version))
     name = f"{version}-etcd-{etcd_suite}" if etcd_suite else version
-    target = cache() / f"bundles-{FORMAT}" / artifacts.sources()[0] / name
+    target = cache() / f"bundles-{FORMAT}" / artifacts.source() / name
     return build_once(target, lambda partial: _build(version, etcd_suite, partial))
 
 

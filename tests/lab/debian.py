@@ -7,6 +7,7 @@ import os
 import shutil
 from pathlib import Path
 
+from tests.lab import proxy
 from tests.lab.paths import build_once, cache, locked
 from tests.lab.shell import run
 
@@ -19,7 +20,8 @@ def archive(suite: str, package: str) -> Path:
 
     def download(target: Path) -> None:
         with locked(f"apt-{suite}"):
-            run("apt-get", "-q", *_apt_options(suite), "download", package, cwd=target, timeout=600)
+            command = ("apt-get", "-q", *_apt_options(suite), "download", package)
+            run(*command, cwd=target, timeout=600, env=proxy.variables())
 
     return next(build_once(cache() / "debian" / suite / f"{package}.deb.d", download).glob("*.deb"))
 
@@ -45,7 +47,7 @@ def with_dependencies(suite: str, packages: tuple[str, ...], status: str) -> Pat
         options = (f"-oDir::State::status={target / 'status'}", f"-oDir::Cache::archives={target}")
         with locked(f"apt-{suite}"):
             install = ("install", "--yes", "--download-only", "--no-install-recommends", *packages)
-            run("apt-get", "-q", *_apt_options(suite), *options, *install, timeout=600)
+            run("apt-get", "-q", *_apt_options(suite), *options, *install, timeout=600, env=proxy.variables())
 
     digest = hashlib.sha256(status.encode()).hexdigest()[:12]
     return build_once(cache() / "debian" / suite / f"{'+'.join(packages)}-{digest}", download)
@@ -79,6 +81,6 @@ def _apt_options(suite: str) -> tuple[str, ...]:
         shutil.rmtree(directory / "lists/partial", ignore_errors=True)
         (directory / "lists/partial").mkdir(parents=True)
         (directory / "sources.list").write_text(f"deb [signed-by={KEYRING}] {MIRROR} {suite} main\n")
-        run("apt-get", "-q", *options, "update", "--error-on=any", timeout=600)
+        run("apt-get", "-q", *options, "update", "--error-on=any", timeout=600, env=proxy.variables())
         _updated_suites.add(suite)
     return options

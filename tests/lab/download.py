@@ -9,6 +9,7 @@ import urllib.error
 import urllib.request
 from pathlib import Path
 
+from tests.lab import proxy
 from tests.lab.archive import sha256
 from tests.lab.paths import cache, locked
 from tests.lab.shell import LabError
@@ -66,7 +67,7 @@ def text(url: str, timeout: float = 20.0) -> str:
     Nothing verifies the document, so a redirect from https to another scheme is refused.
     """
     try:
-        with urllib.request.build_opener(_NoDowngrade).open(url, timeout=timeout) as response:
+        with urllib.request.build_opener(_NoDowngrade, proxy.handler(url)).open(url, timeout=timeout) as response:
             return str(response.read(1 << 20).decode(errors="replace"))
     except (OSError, http.client.HTTPException) as error:
         raise LabError(f"cannot download {url}: {error}") from error
@@ -74,9 +75,10 @@ def text(url: str, timeout: float = 20.0) -> str:
 
 def _save(url: str, target: Path) -> None:
     """Download `url` to `target`. Retry after any error but a 404. Raises LabError."""
+    opener = urllib.request.build_opener(proxy.handler(url))
     for attempt in range(1, ATTEMPTS + 1):
         try:
-            with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response, target.open("wb") as handle:
+            with opener.open(url, timeout=TIMEOUT_S) as response, target.open("wb") as handle:
                 shutil.copyfileobj(response, handle, 1 << 20)
                 if response.length:  # the part of Content-Length that has not arrived
                     raise http.client.IncompleteRead(b"", response.length)

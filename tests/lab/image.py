@@ -7,6 +7,7 @@ import platform
 import shutil
 from pathlib import Path
 
+from tests.lab import proxy
 from tests.lab.debian import KEYRING, MIRROR
 from tests.lab.paths import cache, locked
 from tests.lab.shell import pipe, run, run_coded, step
@@ -67,7 +68,7 @@ def _build(suite: str, name: str) -> None:
     options = ["--variant=apt", f"--keyring={KEYRING}", "--aptopt=Acquire::Retries 3"]
     options.append(f"--include={','.join(packages)}")
     options += [f"--dpkgopt={option}" for option in BUILD_OPTIONS]
-    run("mmdebstrap", *options, suite, root, f"deb {MIRROR} {suite} main", timeout=1800)
+    run("mmdebstrap", *options, suite, root, f"deb {MIRROR} {suite} main", timeout=1800, env=proxy.variables())
     shutil.copytree(RECIPE, root / "lab")
     run("chroot", root, "/bin/sh", "/lab/build", timeout=300)
     image_settings = ["--change", 'ENTRYPOINT ["/usr/sbin/lab-entry"]', "--change", "ENV container=docker"]

@@ -152,6 +152,7 @@ class Lab:
         if not wanted:
             return []
         machine.prepare()
+        machine.check_free_space(len(wanted))
         kind = "vm" if vm else "container"
         ensure_image = vm_image.ensure if vm else image.ensure
         images = {suite: ensure_image(suite) for suite in dict.fromkeys(wanted.values())}

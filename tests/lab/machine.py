@@ -11,14 +11,21 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
+from tests.lab import proxy
 from tests.lab.debian import KEYRING
 from tests.lab.paths import cache, locked
 from tests.lab.shell import CommandError, LabError, run, say, step, until
 
+
+def docker_client_package(codename: str | None) -> str:
+    """Return the package that has the `docker` command on a release. Debian split it from docker.io in version 13."""
+    return "docker-cli" if codename in ("trixie", "forky", "sid") else "docker.io"
+
+
 # binary or file -> the Debian package that provides it
 TOOLS = {
     "dockerd": "docker.io",
-    "docker": "docker.io" if platform.freedesktop_os_release().get("VERSION_CODENAME") == "bookworm" else "docker-cli",
+    "docker": docker_client_package(platform.freedesktop_os_release().get("VERSION_CODENAME")),
     "mmdebstrap": "mmdebstrap",
     "gpg": "gpg",
     KEYRING: "debian-archive-keyring",
@@ -32,7 +39,7 @@ TOOLS = {
     "debugfs": "e2fsprogs",
     "capsh": "libcap2-bin",
 }
-FREE_GIB = 30
+FREE_GIB_PER_HOST = 2
 PIDFILE = Path("/var/run/docker.pid")
 # All hosts share this machine's kernel. This is enough for them to boot; the rest is left to the product.
 LIMITS = {"max_user_instances": 1024}
@@ -46,13 +53,6 @@ def prepare() -> None:
         )
     with locked("machine"):
         install(TOOLS)
-        free_gib = shutil.disk_usage(cache()).free / 2**30
-        if free_gib < FREE_GIB / 3:
-            raise LabError(
-                f"{free_gib:.0f} GiB free in {cache()}, the lab needs {FREE_GIB} GiB; `make lab-clean` frees its cache"
-            )
-        if free_gib < FREE_GIB:
-            say(f"warning: {free_gib:.0f} GiB free in {cache()}, five hosts may need up to {FREE_GIB} GiB")
         _raise_limits()
         # Container hosts cannot load modules into the kernel that they share. Some kernels have these built in.
         run("modprobe", "--all", "--quiet", "overlay", "br_netfilter", "nf_conntrack", check=False)
@@ -60,6 +60,17 @@ def prepare() -> None:
         # As systemd does at boot, so that unmounts propagate to other mount namespaces (such as `ip netns exec`).
         run("mount", "--make-rshared", "/")
         _ensure_engine()
+
+
+def check_free_space(hosts: int) -> None:
+    """Raise LabError if the disk is too full for this many new hosts. Removing hosts must work on a full disk."""
+    needed_gib = FREE_GIB_PER_HOST * hosts
+    free_gib = shutil.disk_usage(cache()).free / 2**30
+    if free_gib < needed_gib:
+        raise LabError(
+            f"cannot create hosts: found {free_gib:.0f} GiB free in {cache()}, expected {needed_gib} GiB; "
+            "`make lab-clean` deletes all labs and their cache"
+        )
 
 
 def _raise_limits() -> None:
@@ -112,9 +123,9 @@ def install(needs: Mapping[str, str]) -> None:
         return
     with step(f"installing {', '.join(missing)}"):
         apt = ["apt-get", "-q", "-o", "DPkg::Lock::Timeout=600"]
-        quiet = {"DEBIAN_FRONTEND": "noninteractive"}
-        run(*apt, "update", timeout=300, env=quiet)
-        run(*apt, "install", "-y", "--no-install-recommends", *missing, timeout=900, env=quiet)
+        variables = {"DEBIAN_FRONTEND": "noninteractive", **proxy.variables()}
+        run(*apt, "update", timeout=300, env=variables)
+        run(*apt, "install", "-y", "--no-install-recommends", *missing, timeout=900, env=variables)
 
 
 def _is_present(binary_or_path: str) -> bool:

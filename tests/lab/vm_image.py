@@ -14,7 +14,7 @@ import platform
 import shutil
 from pathlib import Path
 
-from tests.lab import machine
+from tests.lab import machine, proxy
 from tests.lab.debian import KEYRING, MIRROR
 from tests.lab.paths import build_once, cache, locked
 from tests.lab.shell import LabError, run, step
@@ -102,7 +102,8 @@ def _install(suite: str, root: Path) -> None:
         "--dpkgopt=path-exclude=/usr/share/doc/*",
     ]
     # In its own mount namespace, so that a killed build leaves nothing mounted.
-    run("unshare", "--mount", "mmdebstrap", *options, release, root, f"deb {MIRROR} {release} main", timeout=1800)
+    command = ("unshare", "--mount", "mmdebstrap", *options, release, root, f"deb {MIRROR} {release} main")
+    run(*command, timeout=1800, env=proxy.variables())
     if "cloud-init" in SUITES[suite]:
         (root / CLOUD_CONFIG_FILE).write_text(CLOUD_CONFIG)
 

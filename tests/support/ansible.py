@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from tests.lab import proxy
 from tests.lab.paths import build_once, cache
 from tests.lab.shell import run
 
@@ -20,6 +21,6 @@ def installed() -> Path:
     def install(target: Path) -> None:
         run(sys.executable, "-m", "venv", "--without-pip", target)
         pip = (sys.executable, "-m", "pip", "--python", target / "bin/python")
-        run(*pip, "install", "--quiet", f"ansible-core=={VERSION}", timeout=600)
+        run(*pip, "install", "--quiet", f"ansible-core=={VERSION}", timeout=600, env=proxy.variables())
 
     return build_once(cache() / f"ansible-core-{VERSION}-py{sys.version_info.minor}", install)

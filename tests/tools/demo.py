@@ -6,7 +6,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout
 
-from tests.lab import Lab, bundle
+from tests.lab import Lab, bundle, proxy
 from tests.lab.artifacts import CURRENT
 from tests.lab.shell import LabError
 from tests.support.cluster import blackout, checks, dead_host, services
@@ -35,27 +35,53 @@ class Shown(Steps):
         print(f"{what:<65} {value:>10}", file=self._output, flush=True)
 
 
-def up() -> None:
-    """Build a cluster, publish a Service, cut the power of the first host and then of all, and leave it up."""
+def _five_hosts(steps: Steps) -> Operator:
+    """Build a highly available cluster with a Service, and cut the power of its first host."""
+    with steps.step("start 5 hosts"):
+        operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 3, 2)
+    operator.steps = steps
+    services.configure(operator, 20)
+    operator.build()
+    _check(operator)
+    dead_host.survive_first(operator)
+    return operator
+
+
+def _one_host(steps: Steps) -> Operator:
+    """Build a cluster of one host with a Service."""
+    with steps.step("start 1 host"):
+        operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 1, 0)
+    operator.steps = steps
+    services.configure(operator, 20)
+    operator.install()
+    operator.init("--control-plane-workloads")
+    _check(operator)
+    with steps.step("start a Service"):
+        services.publish(operator)
+    return operator
+
+
+def _check(operator: Operator) -> None:
+    with operator.steps.step("start pods and check the cluster"):
+        checks.deploy_echo(operator)
+        checks.cluster_works(operator)
+        checks.nothing_to_change(operator)
+
+
+def up(hosts: int) -> None:
+    """Build a cluster of 5 hosts or 1, publish a Service, cut the power of all hosts, and leave the cluster up."""
     steps = Shown()
     with redirect_stdout(sys.stderr):
         with steps.step(f"download Kubernetes {VERSION} and build its images"):
-            bundle.ensure(VERSION)
-        with steps.step("start 5 hosts"):
             Lab(LAB).down()
-            operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 3, 2)
-        operator.steps = steps
-        services.configure(operator, 20)
-        operator.build()
-        with steps.step("start pods and check the cluster"):
-            checks.deploy_echo(operator)
-            checks.cluster_works(operator)
-            checks.nothing_to_change(operator)
-        dead_host.survive_first(operator)
+            bundle.ensure(VERSION)
+        operator = _one_host(steps) if hosts == 1 else _five_hosts(steps)
         blackout.survive(operator)
-        services.wait_for_page(operator, address := services.address_of(operator))
+        address = services.address_of(operator)
+        services.wait_for_page(operator, address)
+    shape = "one host" if hosts == 1 else "3 control-plane hosts and 2 workers"
     print(
-        f"\nThe cluster is running: Kubernetes {VERSION} on 3 control-plane hosts and 2 workers.\n"
+        f"\nThe cluster is running: Kubernetes {VERSION} on {shape}.\n"
         f"The API server is at https://{operator.vip}:6443.\n\n"
         "To explore it, open a shell on the first host:\n"
         f"  make lab-ssh LAB={LAB} HOST=cp1\n"
@@ -73,11 +99,12 @@ def main() -> int:
     if sys.argv[1:] == ["down"]:
         Lab(LAB).down()
         return 0
-    if sys.argv[1:] != ["up"]:
-        print("usage: python -m tests.tools.demo up|down", file=sys.stderr)
+    if sys.argv[1:] not in (["up", "5"], ["up", "1"]):
+        print("usage: python -m tests.tools.demo up 5 | up 1 | down", file=sys.stderr)
         return 2
+    proxy.hide()
     try:
-        up()
+        up(int(sys.argv[2]))
     except LabError as error:
         print(f"error: {error}", file=sys.stderr)
         return 1

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 import yaml
 
-from tests.lab import Host, Lab, artifacts, bundle, debian, each
+from tests.lab import Host, Lab, artifacts, bundle, debian, each, proxy
 from tests.lab.shell import run, until
 from tests.support import ansible
 from tests.support.cluster import checks
@@ -130,7 +130,7 @@ def controller(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Controller
     operator = Operator.with_hosts(lab, "trixie", artifacts.CURRENT, 2, 1)
     status = operator.first.read("/var/lib/dpkg/status")
     packages = debian.with_dependencies("trixie", ("openssh-server", "python3-apt", "sudo"), status)
-    run("sh", REPOSITORY / "packaging/apt-needs", "ssh=openssh-client", timeout=600)
+    run("sh", REPOSITORY / "packaging/apt-needs", "ssh=openssh-client", timeout=600, env=proxy.variables())
     run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / "key")
 
     def prepare(host: Host) -> None:

@@ -15,7 +15,7 @@ import yaml
 from kubefort import __version__
 
 import build
-from tests.lab import debian
+from tests.lab import debian, proxy
 from tests.lab.shell import run
 from tests.support.paths import REPOSITORY
 
@@ -31,8 +31,8 @@ UNITS = "kubefort-coordinator.service kubefort-agent.service kubefort-vip.servic
 
 @pytest.fixture(scope="module")
 def signed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    run("sh", build.HERE / "apt-needs", *TOOLS, timeout=900)
-    run(sys.executable, build.HERE / "build.py", timeout=1500)
+    run("sh", build.HERE / "apt-needs", *TOOLS, timeout=900, env=proxy.variables())
+    run(sys.executable, build.HERE / "build.py", timeout=1500, env=proxy.variables())
     directory, keys = tmp_path_factory.mktemp("repo"), tmp_path_factory.mktemp("keys")
     script = (sys.executable, build.HERE / "repository.py", build.DIST, directory)
     run("env", "--unset=KUBEFORT_SIGNING_KEY", f"XDG_DATA_HOME={keys}", *script, timeout=600)

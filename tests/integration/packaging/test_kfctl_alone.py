@@ -28,6 +28,7 @@ from kubefort.model.releases.bundle import MANIFEST, Manifest
 from kubefort.model.settings.cluster import Cluster
 
 from pages import EXAMPLES, blocks
+from tests.lab import proxy
 from tests.lab.shell import run
 from tests.support.kfctl import download_site, laptop
 from tests.support.kfctl.cli import COMMANDS
@@ -261,7 +262,7 @@ def test_the_dashboard_serves_its_files(user: Laptop) -> None:
 def test_every_dependency_has_a_wheel_for_macos(tmp_path: Path, machine: str, python: str) -> None:
     pip = (sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:", f"--dest={tmp_path / 'wheels'}")
     target = (f"--platform=macosx_14_0_{machine}", f"--python-version={python}")
-    run(*pip, *target, build_wheel(tmp_path), timeout=840)
+    run(*pip, *target, build_wheel(tmp_path), timeout=840, env=proxy.variables())
 
 
 @pytest.mark.slow

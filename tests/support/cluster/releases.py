@@ -9,6 +9,7 @@ from pathlib import Path
 from kubefort import __version__
 from kubefort.system import files
 
+from tests.lab import proxy
 from tests.lab.shell import LabError, run
 from tests.support.cluster.operator import package
 from tests.support.paths import REPOSITORY
@@ -24,7 +25,7 @@ def first_release(scratch: Path) -> Path:
     if not run("git", "-C", REPOSITORY, "tag", "--list", f"v{FIRST}"):
         raise LabError(f"cannot build Kubefort {FIRST}: this clone has no tag v{FIRST}; run `git fetch --tags`")
     run("git", "clone", f"--branch=v{FIRST}", REPOSITORY, scratch, timeout=300)
-    run("make", "-C", scratch, "deb", timeout=1200)
+    run("make", "-C", scratch, "deb", timeout=1200, env=proxy.variables())
     return scratch / "dist"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from tests.lab import proxy
 from tests.lab.shell import run
 from tests.support.paths import REPOSITORY
 
@@ -24,5 +25,6 @@ def install_wheel(wheel: Path, environment: Path) -> Path:
     run(sys.executable, "-m", "venv", "--without-pip", environment, timeout=120)
     pip = (sys.executable, "-m", "pip", "--python", environment / "bin/python", "--disable-pip-version-check")
     pins = REPOSITORY / "packaging/requirements.txt"
-    run(*pip, "install", "--quiet", "--no-compile", "--only-binary=:all:", "--constraint", pins, wheel, timeout=600)
+    options = ("--quiet", "--no-compile", "--only-binary=:all:", "--constraint", pins)
+    run(*pip, "install", *options, wheel, timeout=600, env=proxy.variables())
     return environment / "bin/kfctl"

@@ -54,9 +54,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
             monkeypatch.setattr(module, name, f"http://127.0.0.1:{server.server_port}")
         monkeypatch.setenv("KUBEFORT_LAB_CACHE", str(tmp_path / "cache"))
         monkeypatch.delenv("KUBEFORT_LAB_SOURCE", raising=False)
-        artifacts.sources.cache_clear()
         yield root
-        artifacts.sources.cache_clear()
         server.shutdown()
 
 
@@ -76,8 +74,8 @@ def official(site: Path) -> Path:
 
 
 @pytest.mark.usefixtures("official")
-def test_official_downloads_are_preferred_and_serve_any_version() -> None:
-    assert artifacts.sources() == ("official", "packages")
+def test_official_downloads_serve_any_version_on_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(artifacts.SOURCE_VARIABLE, "official")
     directory = artifacts.fetch_binaries(VERSION)
     assert {path.name for path in directory.iterdir()} == {
         *artifacts.KUBERNETES,
@@ -90,7 +88,8 @@ def test_official_downloads_are_preferred_and_serve_any_version() -> None:
     assert artifacts.every_minor()[-2:] == artifacts.OFFICIAL_ONLY
 
 
-def test_a_tampered_download_is_an_error_and_is_not_cached(official: Path) -> None:
+def test_a_tampered_download_is_an_error_and_is_not_cached(official: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(artifacts.SOURCE_VARIABLE, "official")
     kubelet = official / f"release/{VERSION}/bin/linux/amd64/kubelet"
     kubelet.write_bytes(b"tampered")
     with pytest.raises(download.ChecksumMismatch):
@@ -99,9 +98,9 @@ def test_a_tampered_download_is_an_error_and_is_not_cached(official: Path) -> No
     assert (artifacts.fetch_binaries(VERSION) / "kubelet").read_bytes() == b"kubelet"
 
 
-@pytest.mark.usefixtures("site")
-def test_without_official_downloads_only_packaged_versions_are_available() -> None:
-    assert artifacts.sources() == ("packages",)
+@pytest.mark.usefixtures("official")
+def test_only_packages_are_used_although_the_official_downloads_are_reachable() -> None:
+    assert artifacts.source() == "packages"
     assert [artifacts.minor(each) for each in artifacts.every_minor()] == [*range(29, 35)]
     assert (artifacts.every_minor()[0], artifacts.every_minor()[-1]) == (artifacts.OLDEST, artifacts.CURRENT)
     with pytest.raises(LabError, match=re.escape(artifacts.CURRENT)):

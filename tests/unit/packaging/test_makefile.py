@@ -22,6 +22,15 @@ def test_a_target_installs_its_tools_first(target: str, tools: set[str]) -> None
 def test_the_demo_first_names_every_package_that_it_installs() -> None:
     command = ["make", "--dry-run", "--always-make", "--no-print-directory", "BASE_PYTHON="]  # as without Python
     demo, setup = (subprocess.check_output([*command, each], cwd=REPOSITORY, text=True) for each in ("demo", "setup"))
-    assert demo.splitlines()[0] == "cat tests/tools/demo.txt"
+    check, announcement, *_ = demo.splitlines()
+    assert "check-machine demo" in check
+    assert announcement == "cat tests/tools/demo.txt"
     packages = {*machine.TOOLS.values(), *re.findall(r"=(\S+)", re.findall(r"apt-needs .*", setup)[0])}
     assert packages <= set(re.findall(r"[\w.-]*\w", (REPOSITORY / "tests/tools/demo.txt").read_text()))
+
+
+@pytest.mark.parametrize(
+    ("codename", "package"), [("bookworm", "docker.io"), ("trixie", "docker-cli"), ("noble", "docker.io")]
+)
+def test_the_docker_client_comes_from_a_package_that_the_release_has(codename: str, package: str) -> None:
+    assert machine.docker_client_package(codename) == package
