@@ -117,7 +117,8 @@ def command(
     starts the control plane and adds the cluster to your ~/.kube/config. To add hosts afterwards, see
     `kfctl token create`.
 
-    The download uses the proxy in https_proxy. Without internet access, pass --bundle; see `kfctl bundle create`.
+    The download uses the proxy in https_proxy. The cluster keeps that proxy for charts and images, or the command says
+    what to add to cluster.yaml. Without internet access, pass --bundle; see `kfctl bundle create`.
 
     If the command fails, fix the cause and run it again to resume. Running it on a finished cluster does not change the
     cluster.
@@ -133,7 +134,7 @@ def command(
       # Create a cluster from a configuration file, without internet access
       kfctl init --bundle /root/bundle --config cluster.yaml
     """
-    from kfctl.actions.setup.init import dry_init, init, with_bundle
+    from kfctl.actions.setup.init import dry_init, init, with_bundle, with_proxy
     from kfctl.actions.setup.init_config import InitOptions
 
     options = InitOptions(
@@ -154,6 +155,7 @@ def command(
         yes=yes,
         basic_addons=basic_addons,
     )
+    options = with_proxy(options, output)
     if dry_run:
         run(dry_init(options, output, sources))
         return

@@ -78,7 +78,7 @@ def errors(cluster: Cluster) -> Iterator[ConfigProblem]:
     for name, registry in cluster.registries.items():
         yield from _registry_errors(name, registry)
     if cluster.proxy is not None:
-        yield from _proxy_errors(cluster.proxy)
+        yield from proxy_errors(cluster.proxy)
     if _uploads_through_socks(cluster):
         message = "snapshot uploads cannot use a SOCKS proxy; use an HTTP proxy, or add the store to noProxy"
         yield ConfigProblem("proxy", message)
@@ -259,7 +259,8 @@ def _mirror_error(url: str) -> str | None:
     return None
 
 
-def _proxy_errors(proxy: Proxy) -> Iterator[ConfigProblem]:
+def proxy_errors(proxy: Proxy) -> Iterator[ConfigProblem]:
+    """Yield the errors in the setting `proxy`."""
     if not proxy.http_proxy and not proxy.https_proxy:
         yield ConfigProblem("proxy", "set httpProxy, httpsProxy or both")
     for path, url in (("proxy.httpProxy", proxy.http_proxy), ("proxy.httpsProxy", proxy.https_proxy)):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -37,6 +38,7 @@ from msgspec.structs import replace
 
 from kfctl.actions.settings import apply
 from kfctl.actions.setup.init_config import InitOptions, differences, requested_cluster, version_to_download
+from kfctl.actions.setup.init_proxy import inherited_proxy
 from kfctl.actions.setup.join import needs_plugin
 from kfctl.actions.upgrades import bundles
 from kfctl.api import credentials
@@ -154,6 +156,9 @@ class _InitRun:
                 await self._apply_file(self.options.cluster_file)
         elif self.options.configures_cluster:
             cluster = await self._store_settings()
+            if cluster.proxy is None and self.options.cluster_file is None:
+                # The first run may have taken the proxy from the environment of another shell.
+                cluster = replace(cluster, proxy=overview.cluster.proxy)
             changed_fields = differences(overview.cluster, cluster)
             if changed_fields or self.file.hosts:
                 changes = ", ".join(changed_fields) or "hosts"
@@ -180,6 +185,11 @@ class _InitRun:
         hosts = with_stored_bmcs(self.file.hosts, await self.client.store_files(bmc_files))
         request = _bootstrap_arguments(self.options, cluster, self.host, hosts)
         self.report.note(f"creating cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
+        if self.options.proxy:
+            self.report.note(
+                f"the cluster uses the proxy {self.options.proxy.https_proxy} from https_proxy for charts and images; "
+                "to change that later, run `kfctl config edit`"
+            )
         return await self.client.start("bootstrap", request)
 
     async def _apply_file(self, path: Path) -> None:
@@ -419,6 +429,8 @@ async def dry_init(options: InitOptions, output: Output, sources: Sources | None
         steps.append(f"set up the coordinator on {host}: {host_port(address, paths.FLEET_PORT)}")
     steps += [f"add bundle {directory}" for directory in options.bundles]
     steps.append(f"create cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
+    if options.proxy:
+        steps.append(f"use the proxy {options.proxy.https_proxy} for charts and images")
     if phases:
         steps += phases
     else:
@@ -441,6 +453,17 @@ def _print_dry_run(cluster: Cluster, steps: list[str], warnings: list[str], repo
     # The values of an add-on can be secrets.
     addons = tuple(replace(addon, values={}) for addon in cluster.addons)
     report.result("\n".join(lines), status="dry-run", steps=steps, cluster=replace(cluster, addons=addons))
+
+
+def with_proxy(options: InitOptions, output: Output) -> InitOptions:
+    """Return `options` with the proxy that the cluster takes from the environment. See `inherited_proxy`."""
+    # Once the control plane exists, only `kfctl apply` changes its proxy.
+    if os.access(paths.KUBERNETES / "admin.conf", os.F_OK):
+        return options
+    file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
+    if options.cluster_file:
+        file, _ = loader.load(options.cluster_file)
+    return dataclasses.replace(options, proxy=inherited_proxy(options, file, os.environ, reporter(output).note))
 
 
 def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitOptions:

@@ -12,7 +12,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import newest_patch, sort_key
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.releases import outdated
-from kubefort.model.settings.cluster import Cluster, LoadBalancer, VirtualIP
+from kubefort.model.settings.cluster import Cluster, LoadBalancer, Proxy, VirtualIP
 from kubefort.model.versions import DEFAULT, parse
 
 
@@ -36,6 +36,8 @@ class InitOptions:
     node_cidr_mask_size_ipv6: int | None = None
     yes: bool = False
     basic_addons: bool = False
+    proxy: Proxy | None = None
+    """The proxy from the environment. It is no flag, so it does not make a second run discard the first one's flags."""
 
     @property
     def configures_cluster(self) -> bool:
@@ -136,6 +138,7 @@ def _with_flags(cluster: Cluster, options: InitOptions, version: str) -> Cluster
         service_subnets=options.service_subnets or cluster.service_subnets,
         control_plane_workloads=options.control_plane_workloads or cluster.control_plane_workloads,
         node_cidr_mask_size=mask_sizes,
+        proxy=cluster.proxy or options.proxy,
         addons=cluster.with_basic_addons if options.basic_addons else cluster.addons,
     )
 

@@ -28,7 +28,7 @@ from kubefort.model.operations.operation import BootstrapArguments, Loss, Operat
 from kubefort.model.releases import outdated
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings import host_files
-from kubefort.model.settings.cluster import Cluster, HostEntry, VirtualIP
+from kubefort.model.settings.cluster import Cluster, HostEntry, Proxy, VirtualIP
 from kubefort.model.versions import DEFAULT, pinned
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
@@ -271,6 +271,28 @@ async def test_second_init_with_different_options_restarts_bootstrap(
     await init(InitOptions(**{**vars(options), "vip": "10.0.0.101"}), 30, "text")
     assert bootstrap_request(fake).cluster.vip == VirtualIP("10.0.0.101")
     assert "new settings: vip" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("in_environment", [True, False])
+async def test_second_init_keeps_the_proxy_of_the_first(
+    host: list[str], fake: FakeCoordinator, options: InitOptions, in_environment: bool
+) -> None:
+    proxy = Proxy(https_proxy="http://proxy.example.org:3128")
+    fake.overview = overview("failed", msgspec.structs.replace(NEW, vip=VirtualIP("10.0.0.100"), proxy=proxy))
+    await init(dataclasses.replace(options, vip="10.0.0.100", proxy=proxy if in_environment else None), 30, "text")
+    assert len(fake.requests("ResumeOperation")) == 1
+
+
+def test_init_takes_the_proxy_only_until_the_control_plane_exists(
+    options: InitOptions, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paths, "KUBERNETES", tmp_path)
+    monkeypatch.setenv("https_proxy", "http://proxy.example.org:3128")
+    monkeypatch.setenv("http_proxy", "")
+    monkeypatch.setenv("no_proxy", "")
+    assert init_action.with_proxy(options, "text").proxy == Proxy(https_proxy="http://proxy.example.org:3128")
+    (tmp_path / "admin.conf").touch()
+    assert init_action.with_proxy(options, "text").proxy is None
 
 
 async def test_failed_bootstrap_reports_error_and_resume_command(
