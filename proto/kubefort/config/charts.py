@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import tempfile
-from collections.abc import Mapping
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
+from typing import TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -15,7 +18,29 @@ from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.settings.addons import Chart
 from kubefort.system.process import CommandFailed, run
 
+T = TypeVar("T")
+
 TIMEOUT_S = 300
+RETRY_PAUSES_S: tuple[float, ...] = (0.5, 2.0)
+"""The pause before each further attempt at a download."""
+RETRY_WINDOW_S = 60.0
+"""A download that fails later than this after its first attempt began is not repeated."""
+
+
+async def with_retries(download: Callable[[], Awaitable[T]], failures: tuple[type[Exception], ...]) -> T:
+    """Run `download`, repeat it after any of `failures`, and raise the last one if no attempt succeeds.
+
+    helm's exit code is the same for a wrong name and a lost connection, so every failure gets the few attempts.
+    """
+    deadline = time.monotonic() + RETRY_WINDOW_S
+    for pause_s in RETRY_PAUSES_S:
+        try:
+            return await download()
+        except failures:
+            if time.monotonic() >= deadline:
+                raise
+        await asyncio.sleep(pause_s)
+    return await download()
 
 
 def pull_arguments(chart: Chart, directory: Path, mirrors: Mapping[str, str] = {}) -> list[str]:
@@ -35,8 +60,12 @@ def pull_arguments(chart: Chart, directory: Path, mirrors: Mapping[str, str] = {
 async def pull(helm: Path, chart: Chart, target: Path, mirrors: Mapping[str, str] = {}) -> None:
     """Download the archive of a chart from its repository to the file `target`, or into that existing directory.
 
-    Raises Unavailable.
+    Raises Unavailable if the last attempt fails too.
     """
+    await with_retries(lambda: _pull_once(helm, chart, target, mirrors), (Unavailable,))
+
+
+async def _pull_once(helm: Path, chart: Chart, target: Path, mirrors: Mapping[str, str]) -> None:
     target.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".pull-") as staging:
         try:
@@ -45,7 +74,8 @@ async def pull(helm: Path, chart: Chart, target: Path, mirrors: Mapping[str, str
             raise Unavailable(
                 f"cannot download the chart {chart.name} {chart.version} from {chart.repository}: "
                 f"{error.stderr.strip()[-1000:] or error.message}",
-                "check the repository, the name, the version and the proxy (https_proxy)",
+                "check the name and the proxy (https_proxy); for another version or a mirror, set the add-on's "
+                "`version` or `chart` in cluster.yaml, or pass --registry-mirror for an oci:// repository",
             ) from error
         archive = next(Path(staging).iterdir())
         os.replace(archive, target / archive.name if target.is_dir() else target)

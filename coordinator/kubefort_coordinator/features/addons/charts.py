@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from kubefort.config.charts import with_retries
 from kubefort.errors import KubefortError, Refused, Unavailable, describe
 from kubefort.model import document
 from kubefort.model.document import Object
@@ -44,7 +45,8 @@ _DEFAULT_CLASS_ANNOTATIONS = (
     "storageclass.beta.kubernetes.io/is-default-class",
 )
 NAMED_DOWNLOAD_S = 20.0
-"""The add-ons by name are small, and a firewall that drops packets must not hold up `kfctl init`."""
+"""The limit of one attempt. The add-ons by name are small, and a firewall may drop packets while `kfctl init` waits."""
+_DOWNLOAD_FAILURES = (HelmFailed, Unavailable, OSError)  # TimeoutError is an OSError
 
 
 _CERTIFICATE_MARGIN_S = 900
@@ -143,16 +145,22 @@ async def archive(coordinator: Coordinator, addon: Addon) -> bytes:
 
 
 async def _read_from_bundle_or_download(coordinator: Coordinator, cluster: Cluster, addon: Addon) -> bytes:
+    timeout_s = NAMED_DOWNLOAD_S if isinstance(addon, NamedAddon) else None
+
+    async def attempt() -> bytes:
+        async with asyncio.timeout(timeout_s):
+            return await _download(coordinator, cluster, addon)
+
     try:
         if bundled := _find_in_bundles(coordinator, cluster, "chart", addon.artifact_name):
             return _read_limited(bundled)
-        timeout_s = NAMED_DOWNLOAD_S if isinstance(addon, NamedAddon) else None
-        async with asyncio.timeout(timeout_s):
-            return await _download(coordinator, cluster, addon)
-    except (HelmFailed, Unavailable, OSError) as error:
+        return await with_retries(attempt, _DOWNLOAD_FAILURES)
+    except _DOWNLOAD_FAILURES as error:
         raise NotFetched(
             f"no bundle has the {addon.source}, and the download failed: {describe(error)}",
-            "check the name, the version and the setting `proxy`; in an air gap, run `kfctl bundle create --config "
+            "check the name and the setting `proxy`; for another version or a mirror, run `kfctl config edit`, and set "
+            "the add-on's `version`, or a `chart` or `manifests` of your own; "
+            "in an air gap, run `kfctl bundle create --config "
             f"FILE --base DIR` with your cluster.yaml or the output of `kfctl config view`, and a copy of "
             f"{_bundle_directory(cluster)}, then `kfctl bundle add`; then apply the file again",
         ) from error

@@ -44,8 +44,12 @@ def workload(kind: str, namespace: str) -> Object:
 class Upstream:
     files: dict[str, bytes] = field(default_factory=dict)
     is_up: bool = True
+    failures_left: int = 0
 
     def handle(self, request: Request) -> Reply:
+        if self.failures_left:
+            self.failures_left -= 1
+            return Reply(503)
         return Reply(body=self.files[request.path]) if self.is_up and request.path in self.files else Reply(404)
 
 
@@ -65,6 +69,7 @@ async def site(server: ApiServer, tmp_path: Path) -> AsyncIterator[Site]:
 @pytest.fixture
 async def upstream(site: Site, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Upstream]:
     """Serve the versions 1.0.0 and 2.0.0 of each add-on, and pin the first."""
+    monkeypatch.setattr("kubefort.config.charts.RETRY_PAUSES_S", (0, 0))
     served, directory = Upstream(), site.directory / "repository"
     site.chart("own", workload("Deployment", site.namespace) | {"metadata": {"name": "{{ .Release.Name }}"}})
     template = json.dumps(SEEN).replace('"VALUES"', "{{ toJson .Values | quote }}")
@@ -138,6 +143,18 @@ async def test_metrics_server_follows_the_kubelets_certificates(site: Site, upst
     configure(site, kubelet_serving_certificates="unmanaged")
     await retry(site)
     assert (await seen(site, METRICS_SERVER))[1]["args"] == ["--kubelet-insecure-tls"]
+
+
+async def test_a_download_that_fails_twice_is_repeated(site: Site, upstream: Upstream) -> None:
+    cluster = site.coordinator.records.require_cluster().cluster
+    for addon in replace(cluster, addons=(Addon(LOCAL_PATH), Addon(ENFORCER))).all_addons:
+        upstream.failures_left = 2
+        assert await charts.archive(site.coordinator, addon)
+        upstream.failures_left = 4
+        with pytest.raises(charts.NotFetched):
+            await charts.archive(site.coordinator, addon)
+        assert upstream.failures_left == 1
+    assert upstream.failures_left == 1
 
 
 @pytest.mark.parametrize("cause", ["offline", "silent", "no helm", "unsigned"])
