@@ -72,6 +72,22 @@ contents:
   - src: packaging/etc/agent.yaml
     dst: /usr/share/kubefort/agent.yaml
     file_info: {mode: 0644}
+  # What a message or a step names is not in /usr/share/doc, which minimal images exclude (path-exclude, nodocs).
+  - src: docs/tasks/adopt-kubeadm.md
+    dst: /usr/share/kubefort/adopt-kubeadm.md
+    file_info: {mode: 0644}
+  - dst: /usr/share/kubefort/examples
+    type: dir
+    file_info: {mode: 0755}
+  - src: docs/examples/hello.yaml
+    dst: /usr/share/kubefort/examples/hello.yaml
+    file_info: {mode: 0644}
+  - src: docs/examples/prometheus.yaml
+    dst: /usr/share/kubefort/examples/prometheus.yaml
+    file_info: {mode: 0644}
+  - src: docs/examples/traefik.yaml
+    dst: /usr/share/kubefort/examples/traefik.yaml
+    file_info: {mode: 0644}
   - dst: /usr/share/kubefort/monitoring
     type: dir
     file_info: {mode: 0755}

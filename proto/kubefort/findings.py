@@ -594,7 +594,7 @@ POLICY_NOT_ENFORCED = declare(
     "NetworkPolicyNotEnforced",
     "warning",
     "network policies are not enforced",
-    by_hand("add kube-network-policies to `addons`; see docs/tasks/addons.md#enforce-network-policies"),
+    by_hand("run `kfctl config edit`, and add `- name: kube-network-policies` to `addons`"),
 )
 POD_SUBNET_LOW = declare(
     "PodSubnetAlmostFull",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import re
 import shutil
@@ -10,12 +11,12 @@ import stat
 import sys
 import tarfile
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 import msgspec
-from kubefort.errors import InvalidInput, Refused
+from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import document
 from kubefort.model.releases.bundle import (
@@ -39,7 +40,7 @@ from kfctl.bundle import addons, kubeadm_source
 from kfctl.bundle.download import download, text
 from kfctl.bundle.registry import HUB, Reference, RegistryClient
 from kfctl.bundle.verify import verify
-from kfctl.cli.source_options import Sources
+from kfctl.cli.source_options import RELEASES, Sources
 
 KUBERNETES = (
     "kubeadm",
@@ -55,6 +56,9 @@ REGISTRY = "registry.k8s.io"
 """The registry that kubeadm names for the Kubernetes images."""
 WORK = ".downloads"
 """The directory of an unfinished bundle that holds the release archives, so that a second run finds them."""
+_OTHER_ETCD = (
+    "for another version, run `kfctl bundle create VERSION --etcd RELEASE`, and pass its directory with --bundle"
+)
 
 Kind = Literal["binary", "image", "runtime", "cni", "chart"]
 _DIRECTORIES: dict[Kind, str] = {"binary": "bin", "image": "images", "runtime": "runtime", "cni": "cni"}
@@ -80,6 +84,19 @@ class BundleContents:
     base: Path | None = None
     config: addons.ClusterConfigFile | None = None
     etcd: str | None = None
+    crictl: str | None = None
+
+    def with_releases_of(self, sources: Sources) -> BundleContents:
+        """Return these contents with the versions from --release, except for those that they already name."""
+        chosen = dict(sources.releases)
+        return replace(
+            self,
+            containerd=self.containerd or chosen.get("containerd"),
+            runc=self.runc or chosen.get("runc"),
+            cni_plugins=self.cni_plugins or chosen.get("cni-plugins"),
+            crictl=self.crictl or chosen.get("crictl"),
+            helm=self.helm or chosen.get(HELM),
+        )
 
     def releases(self) -> dict[str, str]:
         """Return the versions of containerd, runc, cni-plugins and helm that are included. Raises InvalidInput."""
@@ -144,7 +161,7 @@ def create(contents: BundleContents, directory: Path, sources: Sources, note: Ca
         etcd_version = base.manifest.etcd_version
         artifacts = [bundle.copy(base.directory, artifact, artifact) for artifact in base.manifest.artifacts]
     else:
-        etcd_version, artifacts = _download_core(bundle, version, releases, contents.etcd)
+        etcd_version, artifacts = _download_core(bundle, version, releases, contents)
     if HELM in releases and _find_helm(artifacts) is None:
         artifacts += bundle.helm(releases[HELM])
 
@@ -167,21 +184,22 @@ def create(contents: BundleContents, directory: Path, sources: Sources, note: Ca
 
 
 def _download_core(
-    bundle: _Bundle, version: Version, releases: dict[str, str], wanted_etcd: str | None
+    bundle: _Bundle, version: Version, releases: dict[str, str], contents: BundleContents
 ) -> tuple[str, list[BundleArtifact]]:
     """Download Kubernetes, etcd and the container runtime. Return etcd's version and the files.
 
-    If `wanted_etcd` is None, the version of etcd is the one that kubeadm names.
+    If `contents.etcd` is None, the version of etcd is the one that kubeadm names.
     """
     kubeadm_images = [Reference.parse(line) for line in bundle.kubeadm_images(version)]
-    if wanted_etcd:
-        kubeadm_images = _with_etcd_version(kubeadm_images, wanted_etcd)
+    if contents.etcd:
+        kubeadm_images = _with_etcd_version(kubeadm_images, contents.etcd)
     etcd_tags = [image.version for image in kubeadm_images if image.name == "etcd"]
     if not etcd_tags:
         raise InvalidInput(f"kubeadm {version} does not list an etcd image")
     etcd_version = _etcd_release(etcd_tags[0])
 
-    binaries = [*bundle.kubernetes(version), *bundle.crictl(version), *bundle.etcd(etcd_version)]
+    crictl_version = contents.crictl or f"1.{version.minor}.0"
+    binaries = [*bundle.kubernetes(version), *bundle.crictl(crictl_version), *bundle.etcd(etcd_version)]
     artifacts = sorted(binaries, key=lambda binary: binary.name)
     if "containerd" in releases:
         artifacts += bundle.containerd(releases["containerd"], releases["runc"])
@@ -242,8 +260,11 @@ def _refuse_changed_releases(contents: BundleContents, base: Manifest) -> None:
     """Raise InvalidInput if `contents` asks for other releases than a base bundle that is copied in full."""
     if contents.containerd or contents.runc or contents.cni_plugins:
         raise InvalidInput(
-            f"cannot change the container runtime of {contents.base}", "omit --containerd, --runc and --cni-plugins"
+            f"cannot change the container runtime of {contents.base}",
+            "omit --containerd, --runc, --cni-plugins and --release",
         )
+    if contents.crictl:
+        raise InvalidInput(f"cannot change crictl of {contents.base}", "omit --release or --base")
     if contents.etcd and _etcd_release(contents.etcd.removeprefix("v")) != base.etcd_version:
         raise InvalidInput(f"cannot change etcd {base.etcd_version} of {contents.base}", "omit --etcd or --base")
     base_helm = _find_helm(base.artifacts)
@@ -360,6 +381,42 @@ def _find_checksum(checksums: str, name: str) -> str | None:
     return match["sha256"] if match else None
 
 
+def _file_alternatives(program: str) -> str:
+    """Return how to choose another version of a program, or a mirror for it."""
+    if program == "kubernetes":
+        return (
+            "for another version of Kubernetes, name it in full (in `kfctl init`, with --kubernetes-version); "
+            "for a mirror, pass --binaries-url URL"
+        )
+    mirror_flag = "--helm-url" if program == HELM else "--github-url"
+    if program in RELEASES:
+        return f"for another version, pass --release {program}=VERSION; for a mirror, pass {mirror_flag} URL"
+    # kubeadm or the upgrade's plan chooses etcd for each bundle, so one flag cannot stand for all of them.
+    return f"for a mirror, pass {mirror_flag} URL; {_OTHER_ETCD}"
+
+
+def _image_alternatives(reference: Reference) -> str:
+    """Return how to choose a mirror for an image, and another version if Kubernetes does not dictate it."""
+    mirror_flag = "--registry URL" if reference.host == REGISTRY else f"--registry-mirror {reference.host}=URL"
+    hint = f"for a mirror, pass {mirror_flag}"
+    if reference.name == "etcd" and reference.host == REGISTRY:
+        return f"{hint}; {_OTHER_ETCD}"
+    if reference.name in BALANCER_IMAGES:
+        create_command = f"`kfctl bundle create VERSION --image {reference.name}:TAG`"
+        return f"{hint}; for another version, run {create_command}, and pass its directory with --bundle"
+    return hint
+
+
+@contextlib.contextmanager
+def _adding_hint(hint: str) -> Iterator[None]:
+    """Add a line to the hint of a KubefortError."""
+    try:
+        yield
+    except KubefortError as error:
+        error.hint = f"{error.hint}\n{hint}".lstrip()
+        raise
+
+
 @dataclass(frozen=True)
 class _Bundle:
     """A bundle that is being created. Its methods put files into `directory`, and return their manifest entries."""
@@ -385,7 +442,9 @@ class _Bundle:
         architecture = own_architecture()
         subdirectory = "bin" if architecture == self.architecture else WORK
         url = f"{self.sources.binaries}/release/{version}/bin/linux/{architecture}/kubeadm"
-        return self._download_file(url, f"{url}.sha256", self.directory / subdirectory / "kubeadm")
+        return self._download_file(
+            url, f"{url}.sha256", self.directory / subdirectory / "kubeadm", program="kubernetes"
+        )
 
     def native_helm(self, version: str, artifacts: Sequence[BundleArtifact]) -> Path:
         """Return a helm that runs on this machine: the bundle's, or else a download."""
@@ -416,14 +475,13 @@ class _Bundle:
             is_downloaded = name == "kubeadm" and self.runs_here
             if not is_downloaded:
                 url = f"{self.sources.binaries}/release/{version}/bin/linux/{self.architecture}/{name}"
-                self._download_file(url, f"{url}.sha256", path)
+                self._download_file(url, f"{url}.sha256", path, program="kubernetes")
             yield self._artifact("binary", name, path)
 
-    def crictl(self, version: Version) -> Iterator[BundleArtifact]:
-        release = f"1.{version.minor}.0"
+    def crictl(self, release: str) -> Iterator[BundleArtifact]:
         release_url = self._release_url("kubernetes-sigs/cri-tools", release)
         url = f"{release_url}/crictl-v{release}-linux-{self.architecture}.tar.gz"
-        return self._unpack(url, f"{url}.sha256", "binary", ("crictl",))
+        return self._unpack(url, f"{url}.sha256", "binary", ("crictl",), program="crictl")
 
     def etcd(self, version: str) -> Iterator[BundleArtifact]:
         release_url = self._release_url("etcd-io/etcd", version)
@@ -432,26 +490,28 @@ class _Bundle:
         if (int(major), int(minor)) >= (3, 5):
             names.append("etcdutl")
         url = f"{release_url}/etcd-v{version}-linux-{self.architecture}.tar.gz"
-        return self._unpack(url, f"{release_url}/SHA256SUMS", "binary", names)
+        return self._unpack(url, f"{release_url}/SHA256SUMS", "binary", names, program="etcd")
 
     def helm(self, version: str, system: str = "linux") -> Iterator[BundleArtifact]:
         url = f"{self.sources.helm}/helm-v{version}-{system}-{self.architecture}.tar.gz"
-        return self._unpack(url, f"{url}.sha256sum", "binary", (HELM,), version)
+        return self._unpack(url, f"{url}.sha256sum", "binary", (HELM,), version, program=HELM)
 
     def containerd(self, version: str, runc: str) -> Iterator[BundleArtifact]:
         containerd_release = self._release_url("containerd/containerd", version)
         url = f"{containerd_release}/containerd-static-{version}-linux-{self.architecture}.tar.gz"
         names = ("containerd", "containerd-shim-runc-v2", "ctr")
-        yield from self._unpack(url, f"{url}.sha256sum", "runtime", names, version)
+        yield from self._unpack(url, f"{url}.sha256sum", "runtime", names, version, program="containerd")
         runc_release = self._release_url("opencontainers/runc", runc)
         runc_url = f"{runc_release}/runc.{self.architecture}"
-        path = self._download_file(runc_url, f"{runc_release}/runc.sha256sum", self.directory / "runtime/runc")
+        path = self._download_file(
+            runc_url, f"{runc_release}/runc.sha256sum", self.directory / "runtime/runc", program="runc"
+        )
         yield self._artifact("runtime", "runc", path, version=runc)
 
     def cni_plugins(self, version: str) -> Iterator[BundleArtifact]:
         base = self._release_url("containernetworking/plugins", version)
         url = f"{base}/cni-plugins-linux-{self.architecture}-v{version}.tgz"
-        return self._unpack(url, f"{url}.sha256", "cni", names=None, version=version)
+        return self._unpack(url, f"{url}.sha256", "cni", names=None, version=version, program="cni-plugins")
 
     def image(self, reference: Reference, name: str) -> BundleArtifact:
         path = self.directory / "images" / f"{name}.tar"
@@ -459,30 +519,32 @@ class _Bundle:
         registry_urls = {"docker.io": HUB, REGISTRY: self.sources.registry, **dict(self.sources.mirrors)}
         registry_url = registry_urls.get(reference.host, f"https://{reference.host}")
         self.note(f"pulling {reference}")
-        RegistryClient(registry_url).pull(reference, path, self.architecture)
+        with _adding_hint(_image_alternatives(reference)):
+            RegistryClient(registry_url).pull(reference, path, self.architecture)
         return self._artifact("image", name, path, ref=str(reference))
 
     def _release_url(self, project: str, version: str) -> str:
         return f"{self.sources.github}/{project}/releases/download/v{version}"
 
-    def _download_file(self, url: str, checksums: str, path: Path) -> Path:
+    def _download_file(self, url: str, checksums: str, path: Path, *, program: str) -> Path:
         """Download a file. `checksums` is the URL of its bare checksum, or of a list in the format of sha256sum."""
         self.note(f"downloading {url}")
         name = url.rpartition("/")[2]
-        sha256 = _find_checksum(text(checksums), name)
-        if sha256 is None:
-            raise InvalidInput(f"{checksums} does not list {name}", "check the version and the URL")
-        (self.directory / MANIFEST).unlink(missing_ok=True)  # from here on, it may not describe the files
-        download(url, path, sha256)
+        with _adding_hint(_file_alternatives(program)):
+            sha256 = _find_checksum(text(checksums), name)
+            if sha256 is None:
+                raise InvalidInput(f"{checksums} does not list {name}", "check the version and the URL")
+            (self.directory / MANIFEST).unlink(missing_ok=True)  # from here on, it may not describe the files
+            download(url, path, sha256)
         path.chmod(0o755)
         return path
 
     def _unpack(
-        self, url: str, checksums: str, kind: Kind, names: Sequence[str] | None, version: str = ""
+        self, url: str, checksums: str, kind: Kind, names: Sequence[str] | None, version: str = "", *, program: str
     ) -> Iterator[BundleArtifact]:
         """Download an archive and extract the files `names` from it, or all executables if `names` is None."""
         archive_name = url.rpartition("/")[2]
-        archive = self._download_file(url, checksums, self.directory / WORK / archive_name)
+        archive = self._download_file(url, checksums, self.directory / WORK / archive_name, program=program)
         extracted = set()
         try:
             with tarfile.open(archive) as tar:

@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import click
 
+RELEASES = ("containerd", "runc", "cni-plugins", "crictl", "helm")
+"""The programs whose version --release chooses."""
+
 
 class Sources(NamedTuple):
-    """The base URLs to download from. `mirrors` holds (registry, URL) for registries other than registry.k8s.io."""
+    """The base URLs to download from.
+
+    Attributes:
+        mirrors: (registry, URL) for registries other than registry.k8s.io.
+        releases: (name, version) for those of RELEASES that the operator wants in another version than the default.
+    """
 
     registry: str = "https://registry.k8s.io"
     binaries: str = "https://dl.k8s.io"
     github: str = "https://github.com"
     helm: str = "https://get.helm.sh"
     mirrors: tuple[tuple[str, str], ...] = ()
+    releases: tuple[tuple[str, str], ...] = ()
 
 
 def _parse_url(context: click.Context, option: click.Parameter, value: str) -> str:
@@ -36,8 +46,23 @@ def _parse_mirrors(
     return tuple(mirrors)
 
 
+def _parse_releases(
+    context: click.Context, option: click.Parameter, values: tuple[str, ...]
+) -> tuple[tuple[str, str], ...]:
+    """Parse each NAME=VERSION into (name, version without "v")."""
+    releases = []
+    for value in values:
+        name, _, version = value.partition("=")
+        if name not in RELEASES or not re.fullmatch(r"v?\d+\.\d+\.\d+(-[0-9A-Za-z.]+)?", version):
+            raise click.BadParameter(
+                f"found {value!r}, expected NAME=VERSION such as runc=1.5.2; the names are {', '.join(RELEASES)}"
+            )
+        releases.append((name, version.removeprefix("v")))
+    return tuple(releases)
+
+
 def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options for mirrors, and pass them to `function` as one `sources` argument."""
+    """Add the options for mirrors and releases, and pass them to `function` as one `sources` argument."""
     official = Sources()
     url_option = functools.partial(click.option, show_default=True, metavar="URL", callback=_parse_url)
 
@@ -56,6 +81,15 @@ def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
         callback=_parse_mirrors,
         help="Mirror to download the images of another registry from, such as docker.io. Can be repeated.",
     )
+    @click.option(
+        "--release",
+        "releases",
+        multiple=True,
+        metavar="NAME=VERSION",
+        callback=_parse_releases,
+        help="Version of containerd, runc, cni-plugins, crictl or helm to download instead of the default, such as "
+        "runc=1.5.2. Can be repeated.",
+    )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
         sources = Sources(
@@ -64,6 +98,7 @@ def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
             github=values.pop("github_url"),
             helm=values.pop("helm_url"),
             mirrors=values.pop("registry_mirror"),
+            releases=values.pop("releases"),
         )
         return function(*args, sources=sources, **values)
 

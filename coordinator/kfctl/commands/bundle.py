@@ -220,7 +220,7 @@ def create(
         base=base,
         config=config,
         etcd=etcd,
-    )
+    ).with_releases_of(sources)
     for warning in _version_warnings(contents, base_manifest):
         note(f"warning: {warning}")
     if dry_run:

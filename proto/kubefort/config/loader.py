@@ -27,7 +27,7 @@ WrittenSettings = Mapping[str, Any]
 _PLACEHOLDER_VERSION = "v1.36.0"
 """The version with which a new cluster's file is validated if it names none."""
 
-HINT = "see docs/reference/cluster-yaml.md, or `kfctl config print-defaults` for a complete example"
+HINT = "run `kfctl config print-defaults` for an example that describes the settings"
 
 
 class ClusterFile(Cluster, frozen=True, kw_only=True):

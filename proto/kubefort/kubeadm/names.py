@@ -45,7 +45,10 @@ BALANCER_IMAGES: dict[BalancerKind, str] = {
     "haproxy": "docker.io/library/haproxy:3.2-alpine",
     "nginx": "docker.io/library/nginx:1.28-alpine",
 }
-"""The official images, included in a bundle so that load balancers can run as containers."""
+"""The official images, included in a bundle so that load balancers can run as containers.
+
+docs/reference/package.md says where each tag was confirmed.
+"""
 
 READ_AT_START = "kubefort.io/read-at-start"
 """Annotation with a digest of the files a component reads only at startup. If it changes, kubelet recreates the pod."""

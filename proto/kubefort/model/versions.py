@@ -32,9 +32,15 @@ PATCHES = {
     37: 4,
     38: 0,
 }
-"""Minor version → its newest known patch, for use offline (the releases up to 2026-12-16)."""
+"""Minor version → its newest known patch, for use offline (the releases up to 2026-12-16).
+
+The numbers come from public release notes, and are not confirmed by a download. Online, the download site is asked.
+"""
 ETCD_PATCHES = {5: 35, 6: 16, 7: 2}
-"""Minor version of etcd 3 → the patch to download for a step of etcd. Other bundles have kubeadm's etcd."""
+"""Minor version of etcd 3 → the patch to download for a step of etcd. Other bundles have kubeadm's etcd.
+
+docs/reference/package.md says where each version was confirmed.
+"""
 
 CLUSTER_ADMINS = "kubeadm:cluster-admins"
 """The group of admin.conf, and the name of the ClusterRoleBinding that gives the group its rights."""
@@ -130,7 +136,8 @@ class VersionRules:
     fail_cgroup_v1: bool = False
     """kubelet supports failCgroupV1, which must be false on a host with cgroup v1."""
 
-    # the releases that `kfctl bundle create` downloads (containerd's RELEASES.md)
+    # The releases that a bundle gets (containerd's RELEASES.md). docs/reference/package.md says where each version
+    # was confirmed, and a test keeps that table complete.
     containerd: str = "1.7.34"
     runc: str = "1.4.4"
     cni_plugins: str = "1.9.1"
@@ -158,7 +165,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
         },
     ),
     ((32, 0), {"scheduler_liveness_path": "/livez", "scheduler_readiness_path": "/readyz"}),  # kubernetes#126945
-    ((33, 0), {"containerd": "2.3.9", "runc": "1.5.3"}),
+    ((33, 0), {"containerd": "2.3.7", "runc": "1.5.2"}),  # the runc that this containerd is released with
     (
         (34, 0),
         {

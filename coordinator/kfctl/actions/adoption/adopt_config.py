@@ -171,7 +171,7 @@ def _require_adoptable(state: KubeadmState) -> None:
             "first (start with `kubeadm upgrade plan`), then re-run `kfctl adopt`",
         )
     if blockers := list(_blockers(state)):
-        raise Refused("\n".join(blockers), "nothing was changed; see docs/tasks/adopt-kubeadm.md")
+        raise Refused("\n".join(blockers), "nothing was changed; see /usr/share/kubefort/adopt-kubeadm.md")
 
 
 def _extra_sans(state: KubeadmState, cluster: Cluster, prefix: str, configured: Sequence[str]) -> list[str]:

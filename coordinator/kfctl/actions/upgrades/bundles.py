@@ -130,7 +130,7 @@ def download(
     require_download_allowed(cluster)
     directory = _download_directory(version)
     architecture = architecture or own_architecture()
-    contents = BundleContents(version, architecture, balancer_images(cluster), etcd=etcd)
+    contents = BundleContents(version, architecture, balancer_images(cluster), etcd=etcd).with_releases_of(sources)
     if etcd:
         release = f"etcd {etcd}"
         create_command = f"kfctl bundle create {version} --etcd {etcd}"
@@ -165,7 +165,8 @@ def _require_sites_reachable(sources: Sources, release: str, create_command: str
         sudo = "" if contexts.is_remote() else "sudo "
         raise KubefortError(
             f"there is no bundle for {release}, and this host cannot download one: {error.message}",
-            f"behind a proxy, run `{sudo}https_proxy=URL kfctl ...`; for mirrors, see --help\n"
+            f"behind a proxy, run `{sudo}https_proxy=URL kfctl ...`; "
+            "for mirrors, pass --binaries-url, --registry, --github-url and --helm-url\n"
             f"without internet access, run `{create_command}` on another machine, copy the "
             "directory here, and pass it with --bundle",
         ) from error

@@ -28,7 +28,7 @@ _RENEW_BELOW = 1 / 3
 
 def read(given: ProvidedCA) -> CertificateAuthority:
     """Load a provided CA. Raises InvalidInput unless the files hold a CA that all cluster clients can trust."""
-    hint = "see `certificateAuthorities` in docs/reference/cluster-yaml.md"
+    hint = "see `certificateAuthorities` in the output of `kfctl config print-defaults`"
     try:
         chain = x509.load_pem_x509_certificates(Path(given.cert_file).read_bytes())
         key = Path(given.key_file).read_text() if given.key_file else ""

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import os
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -13,12 +15,17 @@ from urllib.parse import parse_qs
 
 import pytest
 from click.testing import CliRunner
+from kfctl.actions.upgrades import bundles
 from kfctl.bundle import credentials, download
 from kfctl.bundle.registry import Reference, RegistryClient
 from kfctl.bundle.verify import verify
+from kfctl.cli.source_options import RELEASES, Sources
 from kfctl.main import cli
+from kfctl.output.progress import reporter
 from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.model.releases.bundle import Manifest
+from kubefort.model.settings.cluster import Cluster
+from kubefort.model.versions import parse, rules
 from kubefort_agent.core.reconcile.spec_file import _refuse_paths
 from kubefort_agent.system.runtimes.containerd import full_reference
 
@@ -270,10 +277,43 @@ def test_bundle_for_another_architecture(public: str, tmp_path: Path) -> None:
         else:
             assert (tmp_path / each.file).read_text() == f"{each.name} arm64"
     assert {each.file: each.version for each in manifest.artifacts if each.kind in ("runtime", "cni")} == {
-        **{f"runtime/{name}": "2.3.9" for name in ("containerd", "containerd-shim-runc-v2", "ctr")},
-        "runtime/runc": "1.5.3",
+        **{f"runtime/{name}": "2.3.7" for name in ("containerd", "containerd-shim-runc-v2", "ctr")},
+        "runtime/runc": "1.5.2",
         **{f"cni/{name}": "1.9.1" for name in ("bridge", "host-local", "loopback", "portmap")},
     }
+
+
+def test_init_and_upgrade_get_past_missing_releases_by_following_the_hints(
+    public: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kubefort.system.paths.INCOMING", tmp_path)
+    monkeypatch.setattr(bundles, "DOWNLOAD_BYTES", 0)
+    monkeypatch.setattr("kfctl.local.this_host.exclusive_lock", lambda *_: contextlib.nullcontext())
+    defaults = rules(parse("v1.34.3"))
+    pinned = (defaults.containerd, defaults.runc, defaults.cni_plugins, defaults.helm, "1.34.0")
+    files = {}
+    for path, content in mirror.releases("v1.34.3", "3.5.16", "amd64", {"kubeadm": mirror.kubeadm([ETCD])}).items():
+        other_path = re.sub("|".join(map(re.escape, pinned)), "3.99.0", path)
+        files[other_path] = content
+        if "sha256" in path:
+            files[other_path] = re.sub("|".join(map(re.escape, pinned)), "3.99.0", content.decode()).encode()
+
+    with serving(lambda request: Reply(body=files[request.path]) if request.path in files else Reply(404)) as site:
+        sources = Sources(public, site.url, site.url, site.url)
+        for _ in RELEASES:
+            with pytest.raises(download.HttpError) as failure:
+                bundles.download(Cluster("v1.34.3"), sources, reporter("text"))
+            (name,) = re.findall(r"--release (\S+)=", failure.value.hint)
+            sources = sources._replace(releases=(*sources.releases, (name, "3.99.0")))
+        manifest = verify(bundles.download(Cluster("v1.34.3"), sources, reporter("text")))
+    assert {artifact.version for artifact in manifest.artifacts if artifact.version} == {"3.99.0"}
+
+
+def test_release_flag_reaches_the_download_and_is_validated() -> None:
+    command = ["bundle", "create", "v1.34.3", "--dry-run"]
+    assert "runc 1.9.9" in CliRunner().invoke(cli, [*command, "--release=runc=v1.9.9"]).output
+    for value in ("etcd=3.6.1", "runc", "crictl=../1.2.3"):
+        assert CliRunner().invoke(cli, [*command, f"--release={value}"]).exit_code == 2
 
 
 def test_images_with_the_same_name_are_all_kept(public: str, tmp_path: Path) -> None:
