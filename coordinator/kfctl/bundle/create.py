@@ -381,16 +381,16 @@ def _find_checksum(checksums: str, name: str) -> str | None:
     return match["sha256"] if match else None
 
 
-def _file_alternatives(program: str) -> str:
-    """Return how to choose another version of a program, or a mirror for it."""
-    if program == "kubernetes":
+def _file_alternatives(project: str) -> str:
+    """Return how to choose another release of a project, such as runc, or a mirror for it."""
+    if project == "kubernetes":
         return (
             "for another version of Kubernetes, name it in full (in `kfctl init`, with --kubernetes-version); "
             "for a mirror, pass --binaries-url URL"
         )
-    mirror_flag = "--helm-url" if program == HELM else "--github-url"
-    if program in RELEASES:
-        return f"for another version, pass --release {program}=VERSION; for a mirror, pass {mirror_flag} URL"
+    mirror_flag = "--helm-url" if project == HELM else "--github-url"
+    if project in RELEASES:
+        return f"for another version, pass --release {project}=VERSION; for a mirror, pass {mirror_flag} URL"
     # kubeadm or the upgrade's plan chooses etcd for each bundle, so one flag cannot stand for all of them.
     return f"for a mirror, pass {mirror_flag} URL; {_OTHER_ETCD}"
 
@@ -443,7 +443,7 @@ class _Bundle:
         subdirectory = "bin" if architecture == self.architecture else WORK
         url = f"{self.sources.binaries}/release/{version}/bin/linux/{architecture}/kubeadm"
         return self._download_file(
-            url, f"{url}.sha256", self.directory / subdirectory / "kubeadm", program="kubernetes"
+            url, f"{url}.sha256", self.directory / subdirectory / "kubeadm", project="kubernetes"
         )
 
     def native_helm(self, version: str, artifacts: Sequence[BundleArtifact]) -> Path:
@@ -475,13 +475,13 @@ class _Bundle:
             is_downloaded = name == "kubeadm" and self.runs_here
             if not is_downloaded:
                 url = f"{self.sources.binaries}/release/{version}/bin/linux/{self.architecture}/{name}"
-                self._download_file(url, f"{url}.sha256", path, program="kubernetes")
+                self._download_file(url, f"{url}.sha256", path, project="kubernetes")
             yield self._artifact("binary", name, path)
 
     def crictl(self, release: str) -> Iterator[BundleArtifact]:
         release_url = self._release_url("kubernetes-sigs/cri-tools", release)
         url = f"{release_url}/crictl-v{release}-linux-{self.architecture}.tar.gz"
-        return self._unpack(url, f"{url}.sha256", "binary", ("crictl",), program="crictl")
+        return self._unpack(url, f"{url}.sha256", "binary", ("crictl",), project="crictl")
 
     def etcd(self, version: str) -> Iterator[BundleArtifact]:
         release_url = self._release_url("etcd-io/etcd", version)
@@ -490,28 +490,28 @@ class _Bundle:
         if (int(major), int(minor)) >= (3, 5):
             names.append("etcdutl")
         url = f"{release_url}/etcd-v{version}-linux-{self.architecture}.tar.gz"
-        return self._unpack(url, f"{release_url}/SHA256SUMS", "binary", names, program="etcd")
+        return self._unpack(url, f"{release_url}/SHA256SUMS", "binary", names, project="etcd")
 
     def helm(self, version: str, system: str = "linux") -> Iterator[BundleArtifact]:
         url = f"{self.sources.helm}/helm-v{version}-{system}-{self.architecture}.tar.gz"
-        return self._unpack(url, f"{url}.sha256sum", "binary", (HELM,), version, program=HELM)
+        return self._unpack(url, f"{url}.sha256sum", "binary", (HELM,), version, project=HELM)
 
     def containerd(self, version: str, runc: str) -> Iterator[BundleArtifact]:
         containerd_release = self._release_url("containerd/containerd", version)
         url = f"{containerd_release}/containerd-static-{version}-linux-{self.architecture}.tar.gz"
         names = ("containerd", "containerd-shim-runc-v2", "ctr")
-        yield from self._unpack(url, f"{url}.sha256sum", "runtime", names, version, program="containerd")
+        yield from self._unpack(url, f"{url}.sha256sum", "runtime", names, version, project="containerd")
         runc_release = self._release_url("opencontainers/runc", runc)
         runc_url = f"{runc_release}/runc.{self.architecture}"
         path = self._download_file(
-            runc_url, f"{runc_release}/runc.sha256sum", self.directory / "runtime/runc", program="runc"
+            runc_url, f"{runc_release}/runc.sha256sum", self.directory / "runtime/runc", project="runc"
         )
         yield self._artifact("runtime", "runc", path, version=runc)
 
     def cni_plugins(self, version: str) -> Iterator[BundleArtifact]:
         base = self._release_url("containernetworking/plugins", version)
         url = f"{base}/cni-plugins-linux-{self.architecture}-v{version}.tgz"
-        return self._unpack(url, f"{url}.sha256", "cni", names=None, version=version, program="cni-plugins")
+        return self._unpack(url, f"{url}.sha256", "cni", names=None, version=version, project="cni-plugins")
 
     def image(self, reference: Reference, name: str) -> BundleArtifact:
         path = self.directory / "images" / f"{name}.tar"
@@ -526,11 +526,11 @@ class _Bundle:
     def _release_url(self, project: str, version: str) -> str:
         return f"{self.sources.github}/{project}/releases/download/v{version}"
 
-    def _download_file(self, url: str, checksums: str, path: Path, *, program: str) -> Path:
+    def _download_file(self, url: str, checksums: str, path: Path, *, project: str) -> Path:
         """Download a file. `checksums` is the URL of its bare checksum, or of a list in the format of sha256sum."""
         self.note(f"downloading {url}")
         name = url.rpartition("/")[2]
-        with _adding_hint(_file_alternatives(program)):
+        with _adding_hint(_file_alternatives(project)):
             sha256 = _find_checksum(text(checksums), name)
             if sha256 is None:
                 raise InvalidInput(f"{checksums} does not list {name}", "check the version and the URL")
@@ -540,11 +540,11 @@ class _Bundle:
         return path
 
     def _unpack(
-        self, url: str, checksums: str, kind: Kind, names: Sequence[str] | None, version: str = "", *, program: str
+        self, url: str, checksums: str, kind: Kind, names: Sequence[str] | None, version: str = "", *, project: str
     ) -> Iterator[BundleArtifact]:
         """Download an archive and extract the files `names` from it, or all executables if `names` is None."""
         archive_name = url.rpartition("/")[2]
-        archive = self._download_file(url, checksums, self.directory / WORK / archive_name, program=program)
+        archive = self._download_file(url, checksums, self.directory / WORK / archive_name, project=project)
         extracted = set()
         try:
             with tarfile.open(archive) as tar:

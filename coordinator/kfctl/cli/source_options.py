@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import click
 
 RELEASES = ("containerd", "runc", "cni-plugins", "crictl", "helm")
-"""The programs whose version --release chooses."""
+"""The projects whose version --release chooses."""
 
 
 class Sources(NamedTuple):
