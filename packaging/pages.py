@@ -13,8 +13,7 @@ import click
 EXAMPLES = "Examples:\n"
 SHARED_BY = 5
 """The Markdown describes an option only once if this many commands have it."""
-GROUPS = {"--max-unavailable": "Rollout options", "--drain-timeout": "Drain options", "--registry": "Download options"}
-"""A flag → the heading for all options that exactly the same commands have."""
+GENERAL = "Options"
 COMMON = "Common options"
 
 Option = tuple[str, str]
@@ -52,6 +51,17 @@ def records(command: click.Command, context: click.Context) -> Iterator[tuple[st
             yield record
 
 
+def option_sections(command: click.Command, context: click.Context) -> dict[str, list[Option]]:
+    """Return `records` by the headings of the command's help. Most commands have only one heading."""
+    options = list(records(command, context))
+    if not hasattr(command, "option_sections"):
+        return {GENERAL: options}
+    sections = {}
+    for heading, members in command.option_sections(context).items():
+        sections[heading] = [option for option in members if option in options]
+    return sections
+
+
 def root_context(root: click.Command, name: str) -> click.Context:
     """Create the context that click would use to run the application."""
     return click.Context(root, info_name=name, **root.context_settings)
@@ -72,7 +82,11 @@ def section(command: click.Command, context: click.Context) -> str:
     usage = " ".join(command.collect_usage_pieces(context))
     parts = [f".SS {context.command_path}", f".B {escaped(context.command_path)} {escaped(usage)}", ".PP"]
     parts.append(paragraphs(command.help or command.short_help or ""))
-    parts += [f".TP\n.B {escaped(names)}\n{escaped(text)}" for names, text in records(command, context)]
+    sections = option_sections(command, context)
+    for heading, options in sections.items():
+        if len(sections) > 1:
+            parts.append(f".PP\n.I {escaped(heading)}:")
+        parts += [f".TP\n.B {escaped(names)}\n{escaped(text)}" for names, text in options]
     return "\n".join(part for part in parts if part)
 
 
@@ -113,13 +127,16 @@ def long_flag(option: Option) -> str:
 def shared_options(commands: Iterable[tuple[click.Command, click.Context]]) -> dict[Option, str]:
     """Return the heading of each option that many commands have. Of a flag's help texts, only the usual is shared."""
     users: dict[Option, set[str]] = defaultdict(set)
+    headings: dict[Option, str] = {}
     for command, context in commands:
-        for option in records(command, context):
-            users[without_default(option)[0]].add(context.command_path)
+        for heading, options in option_sections(command, context).items():
+            for option in options:
+                users[without_default(option)[0]].add(context.command_path)
+                if heading != GENERAL:
+                    headings[option] = heading
     usual = {long_flag(each): each for each in sorted(users, key=lambda each: len(users[each]))}
-    headings = {frozenset(users[usual[flag]]): heading for flag, heading in GROUPS.items() if flag in usual}
     return {
-        option: headings.get(frozenset(paths), COMMON)
+        option: headings.get(option, COMMON)
         for option, paths in users.items()
         if len(paths) >= SHARED_BY and option in usual.values()
     }
@@ -131,20 +148,30 @@ def options_table(options: Iterable[Option]) -> str:
     return "\n".join(["| Option | Description |", "|---|---|", *rows])
 
 
-def markdown_options(options: Iterable[Option], shared: Mapping[Option, str]) -> Iterator[str]:
-    """Yield a table of a command's own options, and a line with links to its shared ones."""
-    own, links = [], []
-    for option in options:
-        key, default = without_default(option)
-        if (heading := shared.get(key)) is None:
-            own.append(option)
+def markdown_options(sections: Mapping[str, list[Option]], shared: Mapping[Option, str]) -> Iterator[str]:
+    """Yield a table of a command's own options for each heading, and a line with links to its shared ones."""
+    has_own = False
+    links = []
+    for title, options in sections.items():
+        own = []
+        for option in options:
+            key, default = without_default(option)
+            heading = shared.get(key)
+            if heading is None:
+                own.append(option)
+                continue
+            # A link to a heading promises all of its options, so name the flag if the command has only that one.
+            name = f"`{long_flag(key)}`" if title == GENERAL else heading.lower()
+            link = f"[{name}](#{heading.lower().replace(' ', '-')})"
+            links.append(f"{link} (default {default})" if default else link)
+        if not own:
             continue
-        name = f"`{long_flag(key)}`" if heading == COMMON else heading.lower()
-        links.append(f"[{name}](#{heading.lower().replace(' ', '-')})" + (f" (default {default})" if default else ""))
-    if own:
+        has_own = True
+        if title != GENERAL:
+            yield f"{title}:"
         yield options_table(own)
     if links:
-        yield f"{'Also' if own else 'Options'}: {', '.join(dict.fromkeys(links))}."
+        yield f"{'Also' if has_own else 'Options'}: {', '.join(dict.fromkeys(links))}."
 
 
 def markdown_section(command: click.Command, context: click.Context, shared: Mapping[Option, str]) -> Iterator[str]:
@@ -162,7 +189,7 @@ def markdown_section(command: click.Command, context: click.Context, shared: Map
             yield f"Examples:\n\n```sh\n{textwrap.dedent(block.removeprefix(EXAMPLES))}\n```"
         else:
             yield f"```text\n{block}\n```"
-    yield from markdown_options(records(command, context), shared)
+    yield from markdown_options(option_sections(command, context), shared)
     if isinstance(command, click.Group):
         children = [each for each in walk(command, context) if each[1].parent is context]
         rows = [

@@ -88,6 +88,15 @@ def _choose_configuration(ctx: click.Context) -> None:
         click.echo(f"Cluster: {chosen.label}", err=True)
 
 
+def _print_version(ctx: click.Context, _option: click.Parameter, is_requested: object) -> None:
+    if not is_requested or ctx.resilient_parsing:
+        return
+    from kubefort import __version__
+
+    click.echo(f"kfctl {__version__}")
+    ctx.exit()
+
+
 @click.group(
     cls=LazyGroup,
     sections=SECTIONS,
@@ -99,8 +108,8 @@ def _choose_configuration(ctx: click.Context) -> None:
     "--context",
     metavar="NAME",
     shell_complete=lambda _context, _option, prefix: [name for name in contexts.names() if name.startswith(prefix)],
-    help="Cluster to use, by the name of its configuration ~/.config/kubefort/NAME.json. Defaults to KUBEFORT_CONTEXT, "
-    "then to the host's own cluster for root, then to the only context.",
+    help="Cluster to use. Its configuration is ~/.config/kubefort/NAME.json. Defaults to KUBEFORT_CONTEXT. Without "
+    "either, root uses the cluster of this host, and other users their only context.",
 )
 @click.option(
     "--kfctl-config",
@@ -108,6 +117,7 @@ def _choose_configuration(ctx: click.Context) -> None:
     help="File with the coordinator's address and your client certificate, instead of a context. Defaults to "
     f"KUBEFORT_CONFIG. `kfctl init` creates {paths.OPERATOR_CONFIG}.",
 )
+@click.option("--version", is_flag=True, is_eager=True, expose_value=False, hidden=True, callback=_print_version)
 def cli(context: str | None, kfctl_config: Path | None) -> None:
     """Create and operate highly available Kubernetes clusters on Linux hosts.
 

@@ -37,7 +37,7 @@ def host_selectors(command: F) -> F:
         "-l",
         default="",
         metavar="SELECTOR",
-        help="Select hosts by the labels set with Kubefort, such as 'disk=ssd,zone in (a,b)'.",
+        help="Select hosts by their labels (see `kfctl node label`), such as 'disk=ssd,zone in (a,b)'.",
     )
     names_argument = click.argument("names", metavar="[HOST]...", nargs=-1)
     return names_argument(selector_option(role_option(command)))

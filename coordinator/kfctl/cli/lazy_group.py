@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import errno
 import importlib
 from collections.abc import Callable, Mapping
@@ -13,6 +12,7 @@ from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.text import printable_lines
 
 from kfctl.cli import hints
+from kfctl.cli.command_classes import KfctlCommand, KfctlGroup
 from kfctl.cli.exit_codes import FAILED, INTERRUPTED, UNREACHABLE
 
 _WATCH_HINT = "; an operation that has started keeps running. To follow it, run `kfctl operation watch`"
@@ -34,23 +34,47 @@ def _waits_for_operation(command: click.Command | None) -> bool:
     return any(parameter.name == "timeout" for parameter in command.params)
 
 
-def _with_hook(command: click.Command, hook: Callable[[click.Context], None]) -> click.Command:
-    """Return a copy of a command, or of a group and its commands, that calls `hook` after parsing the arguments."""
-    hooked = copy.copy(command)
-    if isinstance(hooked, click.Group):
-        hooked.commands = {name: _with_hook(subcommand, hook) for name, subcommand in hooked.commands.items()}
-        return hooked
+def _pass_to_root(ctx: click.Context, option: click.Parameter, value: object) -> None:
+    """Treat a global option that follows a command as if it came before. Raises UsageError if both places differ."""
+    if value is None or ctx.resilient_parsing:
+        return
+    assert option.name is not None
+    root_values = ctx.find_root().params
+    earlier = root_values.get(option.name)
+    if earlier not in (None, value):
+        raise click.BadParameter(f"found both {earlier} and {value}, expected one", ctx, option)
+    root_values[option.name] = value
+
+
+def _prepared(
+    command: click.Command, hook: Callable[[click.Context], None], global_options: list[click.Option]
+) -> click.Command:
+    """Return a command, or a group and its commands, as kfctl runs it.
+
+    The result also accepts `global_options`, and calls `hook` after parsing the arguments.
+    """
+    settings: dict[str, Any] = {
+        "name": command.name,
+        "context_settings": command.context_settings,
+        "params": [*command.params, *global_options],
+        "help": command.help,
+        "short_help": command.short_help,
+        "epilog": command.epilog,
+        "hidden": command.hidden,
+    }
+    if isinstance(command, click.Group):
+        commands = {name: _prepared(child, hook, global_options) for name, child in command.commands.items()}
+        return KfctlGroup(commands=commands, callback=command.callback, **settings)
 
     def callback(**parameters: Any) -> Any:
         hook(click.get_current_context())
         assert command.callback is not None
         return command.callback(**parameters)
 
-    hooked.callback = callback
-    return hooked
+    return KfctlCommand(callback=callback, **settings)
 
 
-class LazyGroup(click.Group):
+class LazyGroup(KfctlGroup):
     """A group whose subcommand NAME is the attribute `command` of the module `kfctl.commands.NAME`.
 
     `sections` maps each heading of the help page to its commands and their summaries. `before_command` receives the
@@ -80,7 +104,15 @@ class LazyGroup(click.Group):
         module_name = cmd_name.replace("-", "_")
         command = importlib.import_module(f"kfctl.commands.{module_name}").command
         assert isinstance(command, click.Command)
-        return _with_hook(command, self._before_command)
+        return _prepared(command, self._before_command, self._global_options())
+
+    def _global_options(self) -> list[click.Option]:
+        """Return hidden copies of this group's options, so that they can also follow a command, as with kubectl."""
+        return [
+            click.Option(option.opts, type=option.type, hidden=True, expose_value=False, callback=_pass_to_root)
+            for option in self.params
+            if option.expose_value
+        ]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         width = max(map(len, self.summaries))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 import sys
 from collections.abc import Callable, Coroutine
@@ -74,6 +75,20 @@ class Names(Parameter):
         return tuple(part.strip() for part in str(value).split(",") if part.strip())
 
 
+class ClusterFileOption(click.Option):
+    """The option for a cluster.yaml. It accepts kubectl's and kubeadm's spellings, and shows only the declared ones."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._declared = list(self.opts)
+        self.opts += [flag for flag in ("-f", "--file", "--filename", "--config") if flag not in self._declared]
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        shown = copy.copy(self)
+        shown.opts = self._declared
+        return click.Option.get_help_record(shown, ctx)
+
+
 def output_option(function: F) -> F:
     """Add -o/--output, the output format."""
     option = click.option(
@@ -88,10 +103,11 @@ def mutating(
     """Add --dry-run and -y/--yes, which every command that changes something accepts.
 
     The arguments are the help texts of the two flags. A command that acts on --yes passes `yes` and receives the flag
-    as a parameter. The other commands accept and ignore it, so that scripts can pass it everywhere.
+    as a parameter. The other commands accept and ignore it, so that scripts can pass it everywhere, and leave it out of
+    their help.
     """
-    yes_help = yes or "Accepted for use in scripts. This command does not ask for confirmation."
-    yes_option = click.option("-y", "--yes", is_flag=True, expose_value=yes is not None, help=yes_help)
+    acts_on_yes = yes is not None
+    yes_option = click.option("-y", "--yes", is_flag=True, expose_value=acts_on_yes, hidden=not acts_on_yes, help=yes)
     dry_run_option = click.option("--dry-run", is_flag=True, help=dry_run)
     return lambda function: dry_run_option(yes_option(function))
 

@@ -64,7 +64,7 @@ selector_option = click.option(
     "--selector",
     "-l",
     metavar="SELECTOR",
-    help="Change only the hosts that match these labels set with Kubefort, such as 'disk=ssd,zone in (a,b)'.",
+    help="Change only the hosts with these labels (see `kfctl node label`), such as 'disk=ssd,zone in (a,b)'.",
 )
 
 
@@ -76,34 +76,37 @@ def rollout_options(function: Command) -> Command:
         default="",
         metavar="N|P%",
         help="Number or percentage of workers to change at the same time. By default, batches grow from one worker "
-        "to a tenth of them. A batch stays within one zone, and leaves one of its workers in service.",
+        "to a tenth of them. A batch has workers of only one zone, and leaves at least one worker of that zone "
+        "in service.",
     )
     @click.option(
         "--canary",
         type=Workers(),
         default="",
         metavar="HOST,...|SELECTOR",
-        help="Workers that go before the other workers. Accepts patterns such as 'rack-a-*', or a label selector such "
-        "as 'disk=ssd'.",
+        help="Workers to change first, before the other workers. Accepts patterns such as 'rack-a-*', or "
+        "a label selector such as 'disk=ssd'.",
     )
     @click.option(
         "--soak",
         type=DURATION,
         default=0.0,
-        help="How long the cluster must stay healthy after the canaries. Defaults to no extra wait.",
+        help="How long the cluster must stay healthy after the workers of --canary have changed. Defaults to no "
+        "extra wait.",
     )
     @click.option(
         "--group",
         type=Workers(),
         multiple=True,
         metavar="HOST,...|SELECTOR",
-        help="Workers that go after the canaries, given as for --canary. Repeat for further groups.",
+        help="Workers to change after those of --canary, in the same format. Repeat the flag to set the order of "
+        "further groups.",
     )
     @click.option(
         "--window",
         multiple=True,
         metavar="WINDOW",
-        help='Start on a host only in this maintenance window, such as "Sat,Sun 22:00-04:00", in the '
+        help='Start to change a host only during this maintenance window, such as "Sat,Sun 22:00-04:00", in the '
         "coordinator's time zone. Can be repeated.",
     )
     @duration_option(
@@ -136,9 +139,9 @@ def rollout_options(function: Command) -> Command:
         type=shlex.split,
         default="",
         metavar="COMMAND",
-        help="Additional health check that must exit with 0 between hosts. It runs on the leading coordinator's host, "
-        "without a shell. The path of a script is read now, on this machine. A binary must be on all "
-        "control-plane hosts.",
+        help="Additional health check that must exit with 0 between hosts. It runs on the leading coordinator's "
+        "host, without a shell. A script is copied from this machine when you run the command. Any other "
+        "binary must be installed on all control-plane hosts.",
     )
     @click.option(
         "--on-unreachable",

@@ -17,7 +17,11 @@ from kfctl.cli.options import (
 
 @click.command()
 @click.argument("host", required=False)
-@click.option("--etcd", is_flag=True, help="Accept the older or other data that etcd as a whole has now.")
+@click.option(
+    "--etcd",
+    is_flag=True,
+    help="Keep the data that etcd has now, although it is older than before or comes from another cluster.",
+)
 @operation_options("10m", yes=SKIP_PROMPT)
 @click.pass_obj
 def command(
@@ -31,10 +35,10 @@ def command(
     If you have replaced the disk, mount the new one and run this command. HOST then starts with what its directories
     hold now. An etcd member without data is rebuilt from the other members. The command deletes nothing.
 
-    If the agent or the coordinator is waiting too, run the command as root on HOST.
+    If the missing disk also keeps the agent or the coordinator from starting, run the command as root on HOST.
 
     If `kfctl doctor` says that etcd has gone back to older data, or has another cluster's, pass --etcd instead of HOST.
-    The kubelets restart, and new snapshots of that data expire the earlier ones.
+    The kubelets then restart. Scheduled snapshots continue with that data, and in time replace the earlier snapshots.
 
     \b
     Examples:

@@ -47,17 +47,21 @@ def _parse_host_addresses(_: click.Context, __: click.Parameter, values: tuple[s
     "--all",
     "all_hosts",
     is_flag=True,
-    help="Switch every host that has lost its address, at once. A host that is not named gets the address from which "
-    "it connects. The next five flags imply this one.",
+    help="Switch all hosts that have lost their old address, at the same time. A host that you do not name gets "
+    "the address from which it connects. Implied by --vip, --endpoint, --service-addresses, "
+    "--advertise-address and --skip.",
 )
 @click.option(
-    "--vip", default="", metavar="ADDRESS", help="New virtual IP. Required if a layer 2 one is on the old subnet."
+    "--vip",
+    default="",
+    metavar="ADDRESS",
+    help="New virtual IP. Required if the current one is in the old subnet and is not announced with BGP.",
 )
 @click.option(
     "--endpoint",
     default="",
     metavar="HOST[:PORT]",
-    help="New API endpoint. One that is the virtual IP or the address of a host follows without this flag.",
+    help="New address of the Kubernetes API. Not needed if that is the virtual IP or the address of a host.",
 )
 @click.option(
     "--service-addresses",
@@ -77,7 +81,8 @@ def _parse_host_addresses(_: click.Context, __: click.Parameter, values: tuple[s
     type=Names(),
     default="",
     metavar="HOST,...",
-    help="Hosts that have not arrived. When one does, run `kfctl address reconnect` on it.",
+    help="Hosts not to wait for, because they are not on the new network yet. Later, run `kfctl address "
+    "reconnect` on each.",
 )
 @rollout_options
 @operation_options("1h", yes=SKIP_PROMPT)
@@ -101,11 +106,11 @@ def set_address(
     """Switch hosts to other IP addresses.
 
     Each host must already have its new address: Kubefort does not configure your network. Certificates, the etcd
-    membership, routes, load balancers and kubeconfigs then follow. etcd keeps its members and all its data.
+    membership, routes, load balancers and kubeconfigs are then updated. etcd keeps its members and all its data.
 
-    Hosts that still have their old address switch in a rollout; remove it afterwards. Hosts that have lost it switch
-    together, so they may have each other's addresses. In a dual-stack cluster, an address of the second IP family
-    replaces the host's second address.
+    Hosts that still have their old address switch in a rollout; remove the old address afterwards. Hosts that have lost
+    it all switch at the same time, so they can also swap addresses. In a dual-stack cluster, an address of the second
+    IP family replaces the host's second address.
 
     If no coordinator leads or the cluster is on another network, run the command with --all, as root on one host that
     runs a coordinator. It waits for all hosts, and names those that need `kfctl address reconnect`. The command is

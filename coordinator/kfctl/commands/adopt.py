@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import (
+    ClusterFileOption,
     Output,
     ignore_option,
     mutating,
@@ -26,6 +27,7 @@ from kfctl.cli.options import (
 )
 @click.option(
     "--config",
+    cls=ClusterFileOption,
     type=click.Path(path_type=Path),
     metavar="FILE",
     help="An edited copy of the cluster.yaml that --dry-run prints.",

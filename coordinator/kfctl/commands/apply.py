@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from kfctl.cli.options import Output, ignore_option, mutating, output_option, timeout_option
+from kfctl.cli.options import ClusterFileOption, Output, ignore_option, mutating, output_option, timeout_option
 from kfctl.cli.source_options import Sources, source_options
 from kfctl.commands.upgrade import bundle_option, upgrade_options
 
@@ -37,7 +37,10 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @bundle_option
     @source_options
     @timeout_option("4h")
-    @mutating(yes="Do not ask before the removals of a complete file, the steps of etcd, or any other loss.")
+    @mutating(
+        yes="Skip the confirmation prompt, even if the change removes settings or add-ons, deletes data, or "
+        "upgrades etcd."
+    )
     @functools.wraps(function)
     def wrapper(
         *,
@@ -82,7 +85,13 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @click.command()
 @click.option(
-    "-f", "--file", type=click.Path(path_type=Path), required=True, metavar="FILE", help="The cluster.yaml to apply."
+    "-f",
+    "--file",
+    cls=ClusterFileOption,
+    type=click.Path(path_type=Path),
+    required=True,
+    metavar="FILE",
+    help="The cluster.yaml to apply.",
 )
 @output_option
 @apply_options
@@ -93,12 +102,12 @@ def command(file: Path, output: Output, apply_file: Callable[[Path, Output], boo
     quick change without a file, use `kfctl config edit`.
 
     Changes roll out to one control-plane host at a time, and then to the workers in batches. A host that fails is
-    reverted, and the rollout pauses if the cluster becomes less healthy than it was at the start.
-    Files that need no restart go to all hosts at once. Add-ons are installed, changed and removed last.
+    reverted, and the rollout pauses if the cluster becomes less healthy than it was at the start. Changes to files on
+    the hosts go to all hosts at once if they need no restart. Add-ons are installed, changed and removed last.
 
     A newer kubernetesVersion upgrades the cluster as `kfctl upgrade apply --multi-minor` does, with the same flags for
-    bundles, drains and preflight checks. The command prints the plan first, and asks if etcd needs a step or
-    pods would lose the data in emptyDir volumes.
+    bundles, drains and preflight checks. The command prints the plan first, and asks for confirmation if etcd needs an
+    upgrade of its own or pods would lose the data in emptyDir volumes.
 
     Settings that the file omits keep their current values. If the file has `complete: true`, as the output of
     `kfctl config view` does, they get their defaults instead, and the command asks before it removes anything. An

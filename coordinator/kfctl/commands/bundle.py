@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from kfctl.cli import contexts
-from kfctl.cli.options import Output, mutating, output_option
+from kfctl.cli.options import ClusterFileOption, Output, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
@@ -105,21 +105,24 @@ def list_bundles(config: Path, output: Output) -> None:
 @click.option(
     "--config",
     "cluster_file",
+    cls=ClusterFileOption,
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="cluster.yaml whose add-ons and load balancer to include the charts and images of.",
+    help="Path to a cluster.yaml. The bundle gets the charts and images that its add-ons and load balancer need.",
 )
 @click.option(
     "--api-versions",
     multiple=True,
     metavar="GROUP/VERSION",
-    help="API that a chart needs and no add-on defines, as for helm template. Can be repeated.",
+    help="API version to assume when rendering charts to find their images, as with `helm template "
+    "--api-versions`. Can be repeated.",
 )
 @click.option(
     "--base",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Bundle to extend. All its files are kept; if it has another version, only those of its add-ons.",
+    help="Existing bundle whose files are copied into the new one. If it has another Kubernetes version, only "
+    "the files of its add-ons are copied.",
 )
 @click.option(
     "--output-dir",
@@ -130,8 +133,8 @@ def list_bundles(config: Path, output: Output) -> None:
 @click.option(
     "--architecture",
     type=click.Choice(["amd64", "arm64"]),
-    help="CPU architecture of the cluster's hosts. Defaults to that of --base, or else of this machine. "
-    "A kfctl from the wheel needs one of the two flags.",
+    help="CPU architecture of the cluster's hosts. Defaults to that of --base, or else of this machine. If you "
+    "installed kfctl as a Python package, you must pass this flag or --base.",
 )
 @click.option(
     "--image",
@@ -140,7 +143,9 @@ def list_bundles(config: Path, output: Output) -> None:
     metavar="IMAGE",
     help="Additional container image to include, by tag or by digest. Can be repeated.",
 )
-@click.option("--etcd", metavar="VERSION", help="etcd release to include. Defaults to that of kubeadm.")
+@click.option(
+    "--etcd", metavar="VERSION", help="etcd release to include. Defaults to the one that kubeadm uses for VERSION."
+)
 @click.option("--containerd", metavar="VERSION", help="containerd release to include, or none.")
 @click.option("--runc", metavar="VERSION", help="runc release to include with containerd.")
 @click.option("--cni-plugins", metavar="VERSION", help="CNI plugins release to include, or none.")

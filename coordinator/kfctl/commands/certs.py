@@ -239,9 +239,9 @@ def rotate(
 ) -> None:
     """Rotate a certificate authority (CA) or a key.
 
-    The cluster stays in service. The first three keys rotate in three steps, and each step rolls out to every host
-    before the next one starts: accept (both keys are trusted), use (the new key signs or encrypts) and drop (the old
-    key is no longer trusted). The flags of a rollout apply only to these keys.
+    The cluster stays in service. The keys ca, sa-key and encryption-key rotate in three steps, and each step rolls out
+    to every host before the next one starts: accept (both keys are trusted), use (the new key signs or encrypts) and
+    drop (the old key is no longer trusted). The flags of a rollout apply only to these keys.
 
     \b
     ca              The CAs of Kubernetes, etcd and the front proxy. Replace

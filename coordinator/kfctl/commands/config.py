@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from kfctl.cli.options import Output, output_option, run
+from kfctl.cli.options import ClusterFileOption, Output, output_option, run
 from kfctl.commands.apply import apply_options
 
 
@@ -61,8 +61,8 @@ def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool
     save the file and close the editor, it does the same as `kfctl apply`. If that fails, and after --dry-run, your
     file is kept.
 
-    Deleting a setting resets it to its default, after a confirmation, unless the plan lists it as kept. Use absolute
-    paths for files. If you keep your own cluster.yaml, make the same change there.
+    If you delete a setting, the command asks and then resets it to its default. Deleting lines never removes a host,
+    data or a key. Use absolute paths for files. If you keep your own cluster.yaml, make the same change there.
 
     \b
     Examples:
@@ -91,15 +91,16 @@ def print_defaults() -> None:
 
 
 @command.command()
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=click.Path(path_type=Path), required=False, metavar="FILE")
+@click.option("-f", "flag_file", cls=ClusterFileOption, type=click.Path(path_type=Path), hidden=True)
 @click.option(
     "--bundle",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="Directory with a bundle whose binaries decide on flags that Kubefort does not know.",
+    help="Bundle directory. Component flags that Kubefort does not know are checked against the binaries in it.",
 )
 @output_option
-def validate(file: Path, bundle: Path | None, output: Output) -> None:
+def validate(file: Path | None, flag_file: Path | None, bundle: Path | None, output: Output) -> None:
     """Validate a cluster.yaml file.
 
     The command checks the structure, host names, addresses and subnets, and the flags, volumes and patches of the
@@ -115,6 +116,11 @@ def validate(file: Path, bundle: Path | None, output: Output) -> None:
     from kfctl.actions.settings.validate import validate as check
     from kfctl.output.formatting import print_result
 
+    if file is not None and flag_file is not None:
+        raise click.UsageError(f"found both {file} and {flag_file}, expected one file")
+    file = file or flag_file
+    if file is None:
+        raise click.UsageError("Missing argument 'FILE'.")
     warnings = run(check(file, bundle))
     for warning in warnings:
         click.echo(f"warning: {warning}", err=True)

@@ -20,9 +20,10 @@ def command() -> None:
     type=Names(),
     multiple=True,
     metavar="HOST,...",
-    help="Control-plane hosts to go on without, although they may have a leader or a newer copy of the state.",
+    help="Unreachable control-plane hosts to ignore. Make sure that they are off: one of them may still run the "
+    "leading coordinator, or have newer state.",
 )
-@mutating(yes="Skip the confirmation prompt. This names no host to go on without.")
+@mutating(yes="Skip the confirmation prompt. If a host does not respond, you must still name it with --without.")
 @output_option
 @click.pass_obj
 def take_over(config: Path, *, without: tuple[tuple[str, ...], ...], yes: bool, dry_run: bool, output: Output) -> None:

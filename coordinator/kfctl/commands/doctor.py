@@ -25,12 +25,12 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
     For each problem, the output shows the cause and the command to run next. If the coordinator is unreachable, the
     command asks the control-plane hosts and checks the local host instead. It does not repair anything.
 
-    To try what an application does, the command starts a pod on up to 12 of the selected nodes, and a Service, in the
-    namespace kubefort-check. It deletes them again. A viewer gets the last result instead.
+    To test the pod network, the command creates a Service and a pod on up to 12 of the selected nodes, in the namespace
+    kubefort-check, and deletes them afterwards. With the role viewer, you get the result of the last test instead.
 
     The control-plane hosts and the selected workers (default: all) check themselves now. The findings always cover the
-    whole cluster: other workers are judged by their own last check, which is about a minute old. The BMCs of
-    the selected hosts are read too, for at most 15 seconds.
+    whole cluster: other workers are judged by their own last check, which is about a minute old. The command also
+    queries the management controllers (BMCs) of the selected hosts, for at most 15 seconds.
 
     The exit code is 1 if there are errors, and 0 if there are only warnings or no problems.
 

@@ -96,9 +96,8 @@ def snapshot() -> None:
     By default, the coordinator saves a snapshot every 6 hours and keeps the latest 12. To change this, set
     etcdSnapshots in cluster.yaml.
 
-    Snapshots are encrypted with a key that belongs to the coordinator. To survive the loss of all control-plane
-    hosts, you need a backup: run `kfctl backup`, or set etcdSnapshots.recipients, which makes every snapshot one.
-    """
+    Snapshots are encrypted with a key that belongs to the coordinator. To survive the loss of all control-plane hosts,
+    you need a backup: run `kfctl backup`, or set etcdSnapshots.recipients, which makes every snapshot a backup."""
 
 
 @snapshot.command()
@@ -112,7 +111,8 @@ def save(config: Path, *, name: str, timeout: float, dry_run: bool, output: Outp
     to S3 if cluster.yaml configures a bucket.
 
     A snapshot with a NAME is kept until you delete it; you can have up to 20. A snapshot without a NAME is called
-    manual-TIME, and the latest 12 of those are kept. Neither kind expires a scheduled snapshot.
+    manual-TIME, and the latest 12 of those are kept. Neither kind counts towards the number of scheduled snapshots that
+    are kept.
 
     \b
     Examples:

@@ -10,6 +10,7 @@ from kubefort.model.settings.cluster import LoadBalancer
 from kubefort.model.versions import DEFAULT
 
 from kfctl.cli.options import (
+    ClusterFileOption,
     Output,
     ignore_option,
     operation_options,
@@ -21,6 +22,7 @@ from kfctl.cli.source_options import Sources, source_options
 @click.command()
 @click.option(
     "--config",
+    cls=ClusterFileOption,
     type=click.Path(path_type=Path),
     metavar="FILE",
     help="Path to a cluster.yaml. Flags override the values in the file.",
@@ -86,7 +88,11 @@ from kfctl.cli.source_options import Sources, source_options
 )
 @source_options
 @ignore_option
-@operation_options("30m", yes="Do not ask before the losses of changed add-ons when you resume.")
+@operation_options(
+    "30m",
+    yes="Skip the confirmation prompt. It appears only if you run the command again with a --config whose "
+    "changes would delete something, such as an add-on's data.",
+)
 @click.pass_context
 def command(
     context: click.Context,

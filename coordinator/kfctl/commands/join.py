@@ -56,8 +56,8 @@ def read_token(given: str | None, file: BinaryIO | None) -> str:
 @click.option(
     "--wait",
     type=DURATION,
-    help="How long to wait for a coordinator that cannot be reached. A refusal still fails at once. By default, the "
-    "command does not wait.",
+    help="How long to wait for a coordinator that cannot be reached. If the coordinator rejects the host, the "
+    "command fails at once. By default, the command does not wait.",
 )
 @ignore_option
 @operation_options("20m")

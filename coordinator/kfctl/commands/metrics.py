@@ -20,7 +20,9 @@ def command() -> None:
 
 @command.command()
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
-@click.option("--name", default="prometheus", show_default=True, help="Name of the viewer to create.")
+@click.option(
+    "--name", default="prometheus", show_default=True, help="Name of the read-only operator to create for Prometheus."
+)
 @click.option("--group", default="", metavar="GROUP", help="Group that may read the private key, such as prometheus.")
 @mutating()
 @output_option
@@ -28,8 +30,8 @@ def command() -> None:
 def setup(config: Path, *, directory: Path, name: str, group: str, dry_run: bool, output: Output) -> None:
     """Write credentials for Prometheus, and print its scrape configuration.
 
-    The first run needs the role admin. It creates a viewer, and writes its key, the fleet CA and the coordinators'
-    addresses to DIRECTORY.
+    The first run needs the role admin. It creates an operator with the role viewer, and writes that operator's key,
+    Kubefort's own CA certificate (the fleet CA) and the coordinators' addresses to DIRECTORY.
 
     Later runs use only the credentials in DIRECTORY. They renew the certificate if it is due, follow a rotation of the
     fleet CA, and update the addresses. Run the command daily. Prometheus notices the changes without a reload.

@@ -188,8 +188,8 @@ def remove(
 
     The command evicts the pods on HOST, removes its etcd member, deletes its Node object, and removes the components
     and files that Kubefort set up on it. The host can join again, and gets back the labels and taints set with kfctl.
-    Before it asks, it lists the pods with emptyDir volumes, the workloads that would have no ready pod, and the
-    PersistentVolumes that no other node can use.
+    Before it asks for confirmation, it lists the pods with emptyDir volumes, the workloads that would have no ready
+    pod, and the PersistentVolumes that no other node can use.
 
     Warning: all containers and pod data on the host are deleted. Its etcd data is kept in /var/lib/etcd/member.reset-*.
     With --no-drain, you can also remove the last control-plane host, which destroys the cluster.
@@ -303,9 +303,9 @@ def readmit(config: Path, *, host: str, dry_run: bool, output: Output) -> None:
 def pause(config: Path, *, host: str, seconds: float, dry_run: bool, output: Output) -> None:
     """Pause reconciliation on a host.
 
-    Use this command before you change HOST by hand. The agent keeps reporting drift but does not repair it, even after
-    a reboot. Components keep running. Operations that need to change HOST fail while it is paused, except for drain and
-    reset.
+    Use this command before you change HOST by hand. The agent keeps reporting your changes as drift but does not revert
+    them, even after a reboot. Components keep running. Operations that need to change HOST fail while it is paused,
+    except for drain and reset.
 
     When the pause expires, the agent reverts your manual changes to everything that it manages.
 
@@ -423,7 +423,12 @@ def cycle(config: Path, *, host: str, force: bool, yes: bool, timeout: float, dr
 
 @command.command()
 @click.argument("host")
-@click.option("--confirm-off", is_flag=True, help="Confirm that you have switched HOST off, instead of using its BMC.")
+@click.option(
+    "--confirm-off",
+    is_flag=True,
+    help="State that you have switched HOST off yourself. The command then does not use the host's management "
+    "controller (BMC).",
+)
 @_force_option
 @operation_options("20m", yes=SKIP_PROMPT)
 @click.pass_obj

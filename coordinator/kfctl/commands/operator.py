@@ -122,7 +122,7 @@ def create(config: Path, *, name: str, role: str, csr: Path, dry_run: bool, outp
 @output_option
 @click.pass_obj
 def accept(config: Path, *, file: Path, dry_run: bool, output: Output) -> None:
-    """Write your configuration from the certificate that an admin issued.
+    """Set up kfctl with the certificate that an admin issued.
 
     FILE is the output of `kfctl operator create`. Run this command where you ran `kfctl operator request`, with the
     same --context.

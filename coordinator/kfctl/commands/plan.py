@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from kfctl.cli.options import Output, output_option
+from kfctl.cli.options import ClusterFileOption, Output, output_option
 from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
@@ -20,6 +20,7 @@ MAX_UNKNOWN = 20
 @click.option(
     "-f",
     "--file",
+    cls=ClusterFileOption,
     type=click.Path(path_type=Path),
     metavar="FILE",
     help="The cluster.yaml to compare with the cluster.",
@@ -30,8 +31,8 @@ MAX_UNKNOWN = 20
 def command(context: click.Context, file: Path | None, sources: Sources, output: Output) -> None:
     """Show drift, or preview a changed cluster.yaml.
 
-    Without --file, the command shows how each host and add-on differs from its desired state. With --file, it shows
-    what `kfctl apply` would change. It never changes anything.
+    Without --file, the command shows drift: how each host and add-on differs from its desired state. With --file, it
+    shows what `kfctl apply` would change. It never changes anything.
 
     The exit code is 0 if there are no changes and 3 if there are changes. It is 1 if no changes were found but the
     state of a host is unknown.

@@ -24,7 +24,7 @@ from kfctl.cli.source_options import Sources, source_options
     type=Names(),
     multiple=True,
     metavar="HOST,...",
-    help="Hosts whose data is lost, and that you keep powered off. The restore goes on without them.",
+    help="Hosts that will not return. The restore continues without their data, so keep them powered off.",
 )
 @click.option(
     "--snapshot",
@@ -36,15 +36,22 @@ from kfctl.cli.source_options import Sources, source_options
     "--from-host",
     default="",
     metavar="HOST",
-    help="Host whose etcd data to keep, instead of the newest. With --snapshot, the host that restores it first.",
+    help="Restore etcd from the data on this host, instead of from the member with the newest data. With "
+    "--snapshot, restore the snapshot on this host first.",
 )
 @click.option(
     "--discard-current-data",
     "discard",
     is_flag=True,
-    help="Allow --snapshot or --from-host although etcd has quorum.",
+    help="Allow --snapshot or --from-host to replace the data of an etcd that still works.",
 )
-@click.option("--sync", default="", metavar="HOST", help="Only revert this diverged host to the coordinator state.")
+@click.option(
+    "--sync",
+    default="",
+    metavar="HOST",
+    help="Restore nothing, and only reset this host's configuration to what the coordinator has stored. Use this "
+    "if the host has newer changes than a restored coordinator.",
+)
 @click.option(
     "--bundle",
     type=click.Path(path_type=Path),
@@ -68,7 +75,8 @@ from kfctl.cli.source_options import Sources, source_options
     "--allow-unverified-backup",
     "allow_unverified",
     is_flag=True,
-    help="With --yes, restore a backup that cannot be verified. Its author controls the cluster.",
+    help="With --yes, restore a backup even if its origin cannot be verified. The author of the file gets full "
+    "control of the cluster.",
 )
 @click.option(
     "--advertise-address",
@@ -78,7 +86,12 @@ from kfctl.cli.source_options import Sources, source_options
     help="IP address at which the other hosts reach this host. Detected automatically by default.",
 )
 @click.option("--vip", default="", metavar="ADDRESS", help="New virtual IP, if this host is on another network.")
-@click.option("--endpoint", default="", metavar="HOST:PORT", help="New address of the API, for a new load balancer.")
+@click.option(
+    "--endpoint",
+    default="",
+    metavar="HOST:PORT",
+    help="New address of the Kubernetes API, if your load balancer has changed.",
+)
 @click.option(
     "--service-addresses",
     default="",
@@ -98,7 +111,8 @@ from kfctl.cli.source_options import Sources, source_options
 @ignore_option
 @timeout_option("60m")
 @mutating(
-    yes="Skip the confirmation prompts. This names no host as lost or to sync, and chooses no snapshot.",
+    yes="Skip the confirmation prompts. If the restore needs --lost, --sync or --snapshot, you must still pass "
+    "that flag.",
     dry_run="Print what was found, the next step and what it would lose, without changing anything.",
 )
 @output_option
@@ -142,8 +156,8 @@ def command(
     The only coordinator       Restores it from BACKUP, and keeps etcd's data.
     Every control-plane host   Restores the cluster from BACKUP on this host.
 
-    A host that does not answer is not taken for lost. Power it on first, because etcd then recovers without losing
-    data. If it can never return, keep it powered off and name it with --lost.
+    The command never assumes that an unreachable host is lost. Try to power the host on first, because etcd then
+    recovers without losing data. If it can never return, keep it powered off and name it with --lost.
 
     BACKUP is a file from `kfctl backup`, or s3://BUCKET/PREFIX for the newest backup there. It is used only if no
     coordinator state has survived. kfctl prompts for its passphrase unless you set KUBEFORT_PASSPHRASE or pass
@@ -153,8 +167,9 @@ def command(
     CA that this host trusts. If it has neither, it warns and asks. With --yes, it refuses the backup unless you also
     pass --allow-unverified-backup.
 
-    A backup brings back the operators and hosts that you revoked later. If a prompt lists one, answer no, revoke it,
-    and run the command again. Pods keep running during a restore, but the Kubernetes API stops while etcd is restored.
+    Restoring a backup gives access back to the operators and hosts that you revoked after it was saved. If a prompt
+    lists one, answer no, revoke it, and run the command again. Pods keep running during a restore, but the Kubernetes
+    API stops while etcd is restored.
 
     \b
     Examples:

@@ -23,7 +23,7 @@ from kfctl.cli.options import (
     type=DURATION,
     default="5m",
     show_default=True,
-    help="The time after which every host is off, from 30s to 1h. Steps that take too long are cut short.",
+    help="Time limit for the whole shutdown, from 30s to 1h. Steps that take too long are cut short.",
 )
 @mutating(yes=SKIP_PROMPT)
 @output_option
@@ -31,9 +31,9 @@ from kfctl.cli.options import (
 def command(config: Path, *, deadline: float, yes: bool, dry_run: bool, output: Output) -> None:
     """Stop the whole cluster and power off every host.
 
-    The command saves an etcd snapshot, stops the pods in tiers of rising priority, stops the control plane, and
-    powers the hosts off. The volumes of each tier are unmounted before the next tier stops. No node is drained or
-    fenced. A host that loses contact stops itself by the deadline.
+    The command saves an etcd snapshot, stops the pods in tiers from the lowest priority to the highest, stops the
+    control plane, and powers the hosts off. The volumes of each tier are unmounted before the next tier stops. No node
+    is drained or fenced. A host that loses contact stops itself by the deadline.
 
     A shutdown cannot be cancelled. Running the command again shows its progress, and can bring the deadline forward.
     After power-on, the cluster and any interrupted operation continue by themselves.

@@ -18,7 +18,11 @@ if TYPE_CHECKING:
 @host_selectors
 @state_option
 @click.option(
-    "--limit", type=click.IntRange(min=0), default=20, show_default=True, help="The most hosts to list. 0 lists all."
+    "--limit",
+    type=click.IntRange(min=0),
+    default=20,
+    show_default=True,
+    help="Maximum number of hosts to list. Use 0 for all.",
 )
 @output_option
 @click.pass_context
@@ -29,7 +33,8 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
     is 1 if the cluster is unhealthy. For causes and fixes, run `kfctl doctor`.
 
     Unhealthy hosts are listed first. Selectors choose the hosts to list; the problems and the exit code always cover
-    the whole cluster. In a large cluster, most workers are judged by their own last check, which is about a minute old.
+    the whole cluster. In a large cluster, the status of most workers comes from their last periodic check, which is
+    about a minute old.
 
     \b
     Examples:

@@ -20,16 +20,18 @@ from kfctl.cli.options import DURATION, Output, output_option, run
     default=20,
     show_default=True,
     metavar="COUNT",
-    help="Largest number of hosts to collect from.",
+    help="Maximum number of hosts to collect from.",
 )
-@click.option("--since", type=DURATION, default="24h", show_default=True, help="Age of the oldest log lines.")
+@click.option(
+    "--since", type=DURATION, default="24h", show_default=True, help="Collect only log lines that are newer than this."
+)
 @click.option(
     "--tail",
     type=click.IntRange(1, 100000),
     default=5000,
     show_default=True,
     metavar="LINES",
-    help="Largest number of lines of each log.",
+    help="Maximum number of lines to collect from each log.",
 )
 @click.option(
     "--timeout", type=DURATION, default="5m", show_default=True, help="How long to collect before writing the archive."

@@ -44,7 +44,11 @@ def command() -> None:
     metavar="NAME",
     help="Admit only the host with this name, even if a host or a Kubernetes Node already has the name.",
 )
-@click.option("--pool", metavar="NAME", help="Node pool that the workers join. If it has files, this needs an admin.")
+@click.option(
+    "--pool",
+    metavar="NAME",
+    help="Node pool that the workers join. You need the role admin if the pool puts files on its hosts.",
+)
 @click.option("--label", "labels", multiple=True, metavar="KEY=VALUE", help="Label for the nodes. Can be repeated.")
 @click.option(
     "--taint", "taints", multiple=True, metavar="KEY=VALUE:EFFECT", help="Taint for the nodes. Can be repeated."
@@ -53,17 +57,26 @@ def command() -> None:
     "--packages",
     type=click.Path(path_type=Path),
     metavar="DIR",
-    help="For user data: directory with the packages of a release and their SHA256SUMS. Hosts verify these checksums.",
+    help="With -o cloud-init: directory with the packages of a Kubefort release and their SHA256SUMS. Hosts "
+    "verify these checksums.",
 )
 @click.option(
-    "--package-url", default="", metavar="URL", help="For user data: URL at which the hosts find a copy of --packages."
+    "--package-url",
+    default="",
+    metavar="URL",
+    help="With -o cloud-init: URL at which the hosts find a copy of --packages.",
 )
-@click.option("--preinstalled", is_flag=True, help="For user data: install nothing, because the image has Kubefort.")
+@click.option(
+    "--preinstalled",
+    is_flag=True,
+    help="With -o cloud-init: install nothing, because the machine image already has Kubefort.",
+)
 @click.option(
     "--hostname-prefix",
     default="",
     metavar="PREFIX",
-    help="For user data: name each host PREFIX and a hash of its machine ID. By default, hosts keep their names.",
+    help="With -o cloud-init: name each host with this prefix, followed by a hash of its machine ID. By default, "
+    "hosts keep their names.",
 )
 @ignore_option
 @mutating()
@@ -96,8 +109,8 @@ def create(
 ) -> None:
     """Create a join token and print the join command.
 
-    Run the printed command as root on the new host. The token is shown only once. Without --host, it admits only
-    a name that no host and no Kubernetes Node has.
+    Run the printed command as root on the new host. The token is shown only once. A host cannot join under the name of
+    an existing host or Kubernetes Node, unless you pass that name as --host.
 
     With -o cloud-init, the command prints user data that installs Kubefort, waits for the coordinator and joins. The
     user data contains the token, so keep it secret. The flags for user data, and --ignore-preflight-errors, apply only

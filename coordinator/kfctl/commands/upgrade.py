@@ -107,7 +107,7 @@ def plan(
     never changes anything.
 
     The exit code is 0 if there is nothing to upgrade, 3 if there is, and 1 if the upgrade is not possible. Without
-    VERSION, only a bundle on the coordinator counts.
+    VERSION, the code is 3 only if the coordinator already has a newer bundle.
 
     \b
     Examples:
@@ -159,7 +159,7 @@ def apply(
     """Upgrade the cluster to a Kubernetes version.
 
     VERSION is a release such as v1.36.7, or a minor version such as v1.36 for its newest patch. With --bundle, or
-    without internet access, that is the patch of the newest bundle.
+    without internet access, a minor version means the newest patch that a bundle has.
 
     If the coordinator has no bundle for VERSION, pass --bundle, or run the command as root on a control-plane host,
     which downloads the bundle. From a laptop, kfctl downloads it to ~/.cache/kubefort, and uploads it.
@@ -167,9 +167,9 @@ def apply(
     The coordinator runs the preflight checks and saves an etcd snapshot. It then drains and upgrades the control-plane
     hosts one at a time, followed by the workers. The cluster must pass health checks before the next host starts.
 
-    If etcd needs a step of its own, or moves to another minor version, the command lists the steps, says which cannot
-    be undone, and asks. It also asks before --component etcd, and if pods would lose the data in emptyDir volumes.
-    There is at most one question, before the start.
+    If etcd must be upgraded separately, or moves to another minor version, the command lists the steps, says which
+    cannot be undone, and asks for confirmation. It also asks before --component etcd, and if pods would lose the data
+    in emptyDir volumes. There is at most one question, before the start.
 
     With a single control-plane host, the Kubernetes API is briefly unavailable.
 

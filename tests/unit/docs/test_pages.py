@@ -134,7 +134,7 @@ async def test_yaml_examples_are_valid_cluster_files(page: Path) -> None:
         ("1. Run:\n\n    ```shell\n    true && kfctl token create \\\n      --ttl %s\n    ```", "DURATION", "soon"),
         ("```shell\nsource <(kfctl %s bash)  # isn't kfctl fine\n```", "completion", "complete"),
         ("```text\nTo proceed, run: kfctl upgrade %s v1.36.7\n```", "apply", "start"),
-        ("Run `kfctl init\n%s`.", "--config", "--file"),
+        ("Run `kfctl init\n%s`.", "--config", "--cluster-file"),
         ("Run `kfctl address set %s`.", "", "cp1"),
         ("```yaml\n%s: etcd\n```", "store", "storage"),
         ("```yaml\nvip: {address: %s}\n```", "10.0.0.100", "10.0.0.300"),

@@ -109,7 +109,8 @@ def test_output_flag_always_selects_the_format(path: str) -> None:
 
 @pytest.mark.parametrize("path", sorted(COMMANDS))
 def test_every_option_has_a_help_sentence(path: str) -> None:
-    assert [name for name, option in flags(path).items() if not (option.help or "").endswith(".")] == []
+    visible = {name: option for name, option in flags(path).items() if not option.hidden}
+    assert [name for name, option in visible.items() if not (option.help or "").endswith(".")] == []
 
 
 def test_yes_is_accepted_by_a_command_that_does_not_prompt(kfctl: Kfctl, fake: FakeCoordinator) -> None:
