@@ -8,9 +8,9 @@ from contextlib import contextmanager, redirect_stdout
 
 from tests.lab import Lab, bundle, proxy
 from tests.lab.artifacts import CURRENT
-from tests.lab.shell import LabError
-from tests.support.cluster import blackout, checks, dead_host, services
-from tests.support.cluster.operator import Operator
+from tests.lab.shell import SLOWDOWN, LabError
+from tests.support.cluster import blackout, checks, dead_host, emulation, services
+from tests.support.cluster.operator import CLUSTER_FILE, Operator
 from tests.support.cluster.steps import Steps
 
 LAB = "demo"
@@ -54,7 +54,12 @@ def _one_host(steps: Steps) -> Operator:
     operator.steps = steps
     services.configure(operator, 20)
     operator.install()
-    operator.init("--control-plane-workloads")
+    arguments = ["--control-plane-workloads"]
+    if SLOWDOWN > 1:
+        operator.settings["components"] = emulation.components()
+        operator.first.write(CLUSTER_FILE, operator.cluster_file())
+        arguments.append(f"--config={CLUSTER_FILE}")
+    operator.init(*arguments)
     _check(operator)
     with steps.step("start a Service"):
         services.publish(operator)
@@ -90,7 +95,7 @@ def up(hosts: int) -> None:
         "To delete it:\n"
         "  make demo-down\n\n"
         f"The Service {services.NAME} has its own address. The page at http://{address}/ says:\n"
-        f"  {services.fetch(address)}"
+        f"  {services.fetch(address, timeout=30)}"
     )
 
 

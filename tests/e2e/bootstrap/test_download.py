@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import tarfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -51,13 +49,6 @@ class Mirror:
         return ("env", *proxy, "kfctl", *arguments, f"--registry={self.registry}", *sites)
 
 
-def read_image(path: Path) -> mirror.Image:
-    with tarfile.open(path) as tar:
-        files = {member.name: file.read() for member in tar if (file := tar.extractfile(member))}
-    (index,) = json.loads(files["manifest.json"])
-    return files[index["Config"]], [files[layer] for layer in index["Layers"]]
-
-
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Operator:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 0)
@@ -76,7 +67,7 @@ def source(operator: Operator, tmp_path_factory: pytest.TempPathFactory) -> Iter
         references, pinned = [], ""
         for each in (each for each in manifest["artifacts"] if each["kind"] == "image"):
             repository, _, tag = each["ref"].partition("/")[2].partition(":")
-            images = {"arm64": image("arm64"), "amd64": read_image(built / each["file"])}
+            images = {"arm64": image("arm64"), "amd64": mirror.read_image(built / each["file"])}
             digest = mirror.push(registry, repository, tag, images)
             if each["ref"] == bundle.TEST_IMAGE:
                 pinned = f"registry.k8s.io/{repository}:{tag}@{digest}"

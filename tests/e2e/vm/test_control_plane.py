@@ -7,16 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from tests.lab import Lab, artifacts, bundle, until
-from tests.support.cluster import checks, first_hour, kernel, leftovers
+from tests.support.cluster import checks, emulation, first_hour, kernel, leftovers
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
 from tests.support.cluster.run_modes import setting
 
 pytestmark = pytest.mark.timeout(3600)
-
-# On an emulated CPU, a short lease expires while the control plane starts, and a long one delays a restarted
-# controller manager by its whole duration. A single control-plane host needs no leader election.
-NO_ELECTION = {"extraArgs": {"leader-elect": "false"}}
-
 
 VIP = "192.0.2.250"
 NETWORK = """
@@ -33,25 +28,12 @@ networkctl reload
 """Moves the host's address to a bond, and adds a VLAN with the virtual IP's network."""
 
 
-def slow_probes(component: str, **more: object) -> dict[str, object]:
-    """Return settings with which kubelet does not kill a component that an emulated CPU makes slow."""
-    probe = {"failureThreshold": 100, "timeoutSeconds": 60, "periodSeconds": 30}
-    container = {"name": component, "livenessProbe": probe, "startupProbe": probe, **more}
-    return {"patch": {"spec": {"containers": [container]}}}
-
-
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     bundle.ensure(artifacts.CURRENT)
     vm = lab.create("cp1", "trixie", wait=False, vm=True)
     operator = Operator(lab, vm.suite, artifacts.CURRENT, [vm], [], vip=VIP)
-    operator.settings["components"] = {
-        "etcd": slow_probes("etcd"),
-        # The API server exits if its post-start hooks are slow. After a boot, it competes with every other pod.
-        "kube-apiserver": slow_probes("kube-apiserver", resources={"requests": {"cpu": "800m"}}),
-        "kube-controller-manager": NO_ELECTION | slow_probes("kube-controller-manager"),
-        "kube-scheduler": NO_ELECTION | slow_probes("kube-scheduler"),
-    }
+    operator.settings["components"] = emulation.components()
     with operator.steps.step("first boot of cp1"):
         assert vm.wait_boot() == "running"
     vm.run("sh", "-ec", NETWORK, vm.address)

@@ -8,6 +8,7 @@ import json
 import tarfile
 import urllib.request
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from kubefort.model.versions import parse, rules
@@ -46,6 +47,14 @@ def tarball(contents: Mapping[str, bytes]) -> bytes:
             entry.size, entry.mode = len(content), 0o644 if name.endswith("LICENSE") else 0o755
             tar.addfile(entry, io.BytesIO(content))
     return buffer.getvalue()
+
+
+def read_image(path: Path) -> Image:
+    """Return the image in an archive that has the format of `docker save`."""
+    with tarfile.open(path) as tar:
+        files = {member.name: file.read() for member in tar if (file := tar.extractfile(member))}
+    (index,) = json.loads(files["manifest.json"])
+    return files[index["Config"]], [files[layer] for layer in index["Layers"]]
 
 
 def push(url: str, repository: str, tag: str, images: Mapping[str, Image], image_format: str = "oci") -> str:
