@@ -104,7 +104,7 @@ def _install(suite: str, root: Path) -> None:
         "--dpkgopt=path-exclude=/usr/share/doc/*",
     ]
     # In its own mount namespace, so that a killed build leaves nothing mounted.
-    command = ("unshare", "--mount", "mmdebstrap", *options, release, root, f"deb {MIRROR} {release} main")
+    command = ("unshare", "--mount", "mmdebstrap", *options, release, str(root), f"deb {MIRROR} {release} main")
     run(*command, timeout=1800, env=proxy.variables())
     if "cloud-init" in SUITES[suite]:
         (root / CLOUD_CONFIG_FILE).write_text(CLOUD_CONFIG)
