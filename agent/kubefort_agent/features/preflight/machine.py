@@ -12,6 +12,7 @@ from kubefort.kubeadm.kubelet import keeps_swap
 from kubefort.kubeadm.proxy import proxy_modules
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
+from kubefort.model.versions import parse
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.kernel_settings import MODULES
@@ -28,6 +29,8 @@ MODULE_PACKAGES = {
     "suse": "kernel-default",
 }
 CONTROLLERS = ("cpu", "cpuset", "memory", "pids")
+DEPRECATES_CGROUP_V1 = 35
+"""The first minor version of Kubernetes whose kubelet refuses cgroup v1 unless failCgroupV1 is false."""
 
 
 async def privileges(host: Host, spec: NodeSpec) -> list[Check]:
@@ -58,7 +61,7 @@ async def memory(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def system(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check the kernel version and the cgroup controllers (kubeadm: SystemVerification)."""
+    """Check the kernel version, and the version and controllers of cgroups (kubeadm: SystemVerification)."""
     checks = []
     release = platform.release()
     version = tuple(int(part) for part in re.findall(r"\d+", release)[:2])
@@ -71,6 +74,14 @@ async def system(host: Host, spec: NodeSpec) -> list[Check]:
         message = f"missing cgroup controllers: {', '.join(missing)}"
         hint = "enable them on the kernel command line, for example with cgroup_enable=memory"
         checks.append(Check("SystemVerification", "error", message, hint))
+    has_cgroup_v1 = not host.path("/sys/fs/cgroup/cgroup.controllers").exists()
+    if has_cgroup_v1 and parse(spec.cluster.kubernetes_version).minor >= DEPRECATES_CGROUP_V1:
+        message = (
+            f"the host uses cgroup v1, which Kubernetes has deprecated since 1.{DEPRECATES_CGROUP_V1}; "
+            "the kubelet will run with failCgroupV1: false"
+        )
+        hint = "add systemd.unified_cgroup_hierarchy=1 to the kernel command line, and reboot"
+        checks.append(Check("SystemVerification", "warning", message, hint))
     return checks
 
 

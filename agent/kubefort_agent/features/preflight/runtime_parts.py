@@ -32,6 +32,9 @@ security/apparmor/domain.c). `runc exec` then gets PROFILE//&unconfined, which n
 profile matches (containerd#12886)."""
 OWN_PROFILE = "/etc/apparmor.d/cri-containerd.apparmor.d"
 """containerd does not replace a loaded profile of this name."""
+ACCEPTS_SIGNALS_FROM_RUNC = (1, 7, 16)
+"""The default profile of an older containerd denies signals from a runc that has a profile of its own (runc#4281)."""
+_LOADED_PROFILES = "/sys/kernel/security/apparmor/profiles"
 
 
 async def available(host: Host, spec: NodeSpec) -> list[Check]:
@@ -114,7 +117,7 @@ async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
     if not enabled.exists() or not enabled.read_text().startswith("Y"):
         return []
     if host.path("/sbin/apparmor_parser").exists():
-        return _check_exec_signals(host)
+        return _check_exec_signals(host) + await _check_confined_runc(host, spec)
     hint = install_command(host, "apparmor", suse="apparmor-parser")
     message = "AppArmor is enabled, but apparmor_parser is not installed"
     version = numbers(planned_facts(spec, await facts.gather(host.root)).containerd_version)
@@ -139,6 +142,25 @@ def _check_exec_signals(host: Host) -> list[Check]:
     )
     hint = f"echo {STACKING}=0 >/etc/sysctl.d/99-containerd.conf && sysctl --system   # relaxes this for all users"
     return [Check("AppArmor", "warning", message, hint)]
+
+
+async def _check_confined_runc(host: Host, spec: NodeSpec) -> list[Check]:
+    """Warn if AppArmor will keep runc from stopping pods. That is no error: containerd may be patched."""
+    # Each line has the form "NAME (MODE)".
+    profiles = _read_or_empty(host.path(_LOADED_PROFILES)).splitlines()
+    has_runc_profile = any(profile.startswith("runc (") for profile in profiles)
+    if not has_runc_profile or spec.cluster.container_runtime.source == "bundle":
+        return []
+    host_facts = planned_facts(spec, await facts.gather(host.root))
+    version = numbers(host_facts.containerd_version)
+    if "containerd" in from_bundle(spec, host_facts.runtime) or not version or version >= ACCEPTS_SIGNALS_FROM_RUNC:
+        return []
+    fixed_version = ".".join(map(str, ACCEPTS_SIGNALS_FROM_RUNC))
+    message = (
+        f"the AppArmor profile runc is loaded, and the host has containerd {host_facts.containerd_version}; unless the "
+        "distribution has patched it, no pod can be stopped (https://github.com/opencontainers/runc/issues/4281)"
+    )
+    return [Check("AppArmor", "warning", message, f"update containerd to {fixed_version} or later, or {_USE_BUNDLE}")]
 
 
 def _read_or_empty(path: Path) -> str:

@@ -408,3 +408,31 @@ async def test_a_kernel_that_stacks_profiles_is_reported(
     place("/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined", f"{restricted}\n")
     place(runtime_parts.OWN_PROFILE, f"signal peer=cri-containerd.apparmor.d{peer},")
     assert await failed(host, spec()) == [("AppArmor", "warning")] * warned
+
+
+@pytest.mark.parametrize(
+    ("profile", "version", "source", "severities"),
+    [
+        ("runc", "1.7.12", "auto", ["warning"]),
+        ("runc", "1.7.16", "auto", []),
+        ("runc", "1.7.12", "bundle", []),
+        ("crun", "1.7.12", "auto", []),
+    ],
+)
+async def test_a_containerd_that_denies_signals_from_a_confined_runc_is_reported(
+    host: Host, monkeypatch: pytest.MonkeyPatch, profile: str, version: str, source: str, severities: list[str]
+) -> None:
+    async def own_version() -> str:
+        return version
+
+    monkeypatch.setattr("kubefort_agent.system.runtimes.installations.own_containerd_version", own_version)
+    contents = {
+        "/usr/lib/systemd/system/containerd.service": "",
+        "/sys/module/apparmor/parameters/enabled": "Y\n",
+        "/sbin/apparmor_parser": "",
+        "/sys/kernel/security/apparmor/profiles": f"man_groff (enforce)\n{profile} (unconfined)\n",
+    }
+    for path, text in contents.items():
+        host.path(path).parent.mkdir(parents=True, exist_ok=True)
+        host.path(path).write_text(text)
+    assert [check.severity for check in await runtime_parts.apparmor(host, spec(source=source))] == severities

@@ -212,3 +212,14 @@ async def test_crashed_check_does_not_hide_other_results(host: Host, monkeypatch
     found = await preflight(host, NodeSpec(1, Cluster("v1.36.2"), Node("n1", "192.0.2.1", "worker"), "enrolled"))
     assert [(check.name, check.severity) for check in found] == [("NumCPU", "error"), ("Mem", "warning")]
     assert found[1].message == "cannot run this check: an odd file"
+
+
+@pytest.mark.parametrize(("version", "severities"), [("v1.34.3", []), ("v1.35.0", ["warning"])])
+async def test_cgroup_v1_is_a_warning_once_kubernetes_has_deprecated_it(
+    host: Host, place: Place, version: str, severities: list[str]
+) -> None:
+    spec = msgspec.structs.replace(WORKER, cluster=Cluster(version))
+    place("/proc/cgroups", "#subsys_name enabled\n" + "".join(f"{name} 1\n" for name in machine.CONTROLLERS))
+    assert [check.severity for check in await machine.system(host, spec)] == severities
+    place("/sys/fs/cgroup/cgroup.controllers", " ".join(machine.CONTROLLERS))
+    assert await machine.system(host, spec) == []
