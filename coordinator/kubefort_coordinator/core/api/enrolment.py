@@ -19,6 +19,7 @@ from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceServicer
 
 from kubefort_coordinator.core import feature, hooks
+from kubefort_coordinator.core.agents.sessions import AgentSessions
 from kubefort_coordinator.core.api import claims, own_operation
 from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.host_input import check_message, enrolment_facts
@@ -32,7 +33,14 @@ DISCONNECT_TIMEOUT_S = 35.0
 """Seconds to wait for the connection of a stopped or powered-off host to close; longer than the keepalive timeout."""
 
 
-def check_unique(facts: Facts, hosts: list[HostRecord]) -> HostRecord | None:
+def _removal_command(name: str, sessions: AgentSessions) -> str:
+    """Return the command that removes a host. Without --force, it waits for the agent, which a wiped host has lost."""
+    if sessions.session(name).connections > 0:
+        return f"kfctl node remove {name} --no-drain"
+    return f"kfctl node remove {name} --force --no-drain"
+
+
+def check_unique(facts: Facts, hosts: list[HostRecord], sessions: AgentSessions) -> HostRecord | None:
     """Return the host's record if it enrolled before. Raises Refused if another has its name, machine-id or address."""
     for host in hosts:
         has_same_name = host.name == facts.hostname
@@ -42,7 +50,7 @@ def check_unique(facts: Facts, hosts: list[HostRecord]) -> HostRecord | None:
         if has_same_name:
             raise Refused(
                 f"another host named {facts.hostname} already exists with a different machine-id",
-                f"rename this host, or remove the other one with `kfctl node remove {host.name} --no-drain`",
+                f"rename this host, or remove the other one with `{_removal_command(host.name, sessions)}`",
             )
         if has_same_machine_id:
             raise Refused(
@@ -50,7 +58,10 @@ def check_unique(facts: Facts, hosts: list[HostRecord]) -> HostRecord | None:
                 "run `rm /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup`, then reboot",
             )
         if canonical(host.address) == canonical(facts.address):
-            raise Refused(f"address {facts.address} is already used by {host.name}", "give this host another address")
+            raise Refused(
+                f"address {facts.address} is already used by {host.name}",
+                f"give this host another address, or remove {host.name} with `{_removal_command(host.name, sessions)}`",
+            )
     return None
 
 
@@ -154,7 +165,8 @@ class Enrolment(EnrolmentServiceServicer):
 
     def _find_existing_host(self, facts: Facts) -> HostRecord | None:
         """Return the host's record if it enrolled before. Raises Refused if it conflicts with another host."""
-        return check_unique(facts, self._coordinator.records.similar_hosts(facts.hostname, facts.address, facts))
+        similar_hosts = self._coordinator.records.similar_hosts(facts.hostname, facts.address, facts)
+        return check_unique(facts, similar_hosts, self._coordinator.sessions)
 
     def _authenticate(self, applicant: _EnrollingHost) -> _Authentication:
         """Check the applicant's token. Raises Refused or InvalidInput.
@@ -215,7 +227,7 @@ class Enrolment(EnrolmentServiceServicer):
         coordinator = self._coordinator
         with coordinator.publisher.transaction():
             coordinator.tokens.consume(token)
-            _check_role(applicant.name, token, cluster, existing)
+            _check_role(applicant.name, token, cluster, existing, self._coordinator.sessions)
             if existing is None:
                 claims.check_labels(cluster, token, applicant.name)
                 claims.check_passwords(cluster, token, applicant.name, coordinator.records)
@@ -338,7 +350,9 @@ def _check_not_leaving(host: HostRecord) -> None:
         )
 
 
-def _check_role(name: str, token: TokenRecord, cluster: ClusterRecord, existing: HostRecord | None) -> None:
+def _check_role(
+    name: str, token: TokenRecord, cluster: ClusterRecord, existing: HostRecord | None, sessions: AgentSessions
+) -> None:
     """Raise Refused if the token's role differs from the host's role in cluster.yaml or in its existing record."""
     entry = cluster.entry(name)
     if entry is not None and entry.role != token.role:
@@ -349,7 +363,7 @@ def _check_role(name: str, token: TokenRecord, cluster: ClusterRecord, existing:
     if existing is not None and existing.role != token.role:
         raise Refused(
             f"{name} is already enrolled as a {existing.role}, but this token is for a {token.role}",
-            f"run `kfctl node readmit {name}`, or run `kfctl node remove {name} --no-drain` first",
+            f"run `kfctl node readmit {name}`, or run `{_removal_command(name, sessions)}` first",
         )
 
 

@@ -407,7 +407,7 @@ def _replace_hosts(
     with coordinator.publisher.transaction():
         for name in lost_names:
             records.delete_host(name)
-        check_unique(request.facts, records.hosts())
+        check_unique(request.facts, records.hosts(), coordinator.sessions)
         new_host = _new_host_record(coordinator, lost, request)
         _require_bgp_peers(cluster, new_host, lost)
         records.put_host(new_host)

@@ -112,3 +112,18 @@ async def test_revoked_host_is_disconnected_immediately_and_can_reenrol(world: W
     assert (await seen(world)).hosts[0].identity == "revoked"
     assert (await host.enrol(await world.token("worker", host="w-1"))).member
     await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 1)
+
+
+@pytest.mark.parametrize("name", ["w-1", "renamed"])
+@pytest.mark.parametrize(("is_connected", "flags"), [(False, "--force --no-drain"), (True, "--no-drain")])
+async def test_reinstalled_host_gets_a_removal_command_that_works(
+    world: World, name: str, is_connected: bool, flags: str
+) -> None:
+    host = await node(world)
+    if is_connected:
+        host.start()
+        await world.until(lambda: bool(host.specs))
+    reinstalled = Host(world, name, address=host.address, machine_id="new")
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await reinstalled.enrol(await world.token("worker"))
+    assert f"`kfctl node remove w-1 {flags}`" in identity.as_error(caught.value).hint
