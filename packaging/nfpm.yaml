@@ -18,7 +18,17 @@ recommends: [conntrack]
 suggests: [bird2]
 overrides:
   rpm:
-    depends: [glibc >= 2.28, ca-certificates, iproute, iptables-nft, kmod, nftables, procps-ng, util-linux]
+    depends:
+      - glibc >= 2.28
+      - ca-certificates
+      - iproute
+      - iptables-nft
+      - kmod
+      - nftables
+      - procps-ng
+      - util-linux
+      - (container-selinux if selinux-policy-targeted)
+      - (libselinux-utils if selinux-policy-targeted)
     recommends: [conntrack-tools]
     suggests: [bird]
 contents:

@@ -95,7 +95,9 @@ def root(tmp_path: Path) -> Path:
         shutil.copy(library, root / "lib64")
     (root / "bin/systemctl").write_text('#!/bin/sh\necho "$*" >>/calls\n')
     (root / "bin/systemctl").chmod(0o755)
-    provides = ["glibc = 2.34", "/bin/sh", *CONFIG["overrides"]["rpm"]["depends"][1:]]
+    # The dependencies in parentheses apply only to a host with SELinux.
+    required = [name for name in CONFIG["overrides"]["rpm"]["depends"][1:] if not name.startswith("(")]
+    provides = ["glibc = 2.34", "/bin/sh", *required]
     (tmp_path / "base.yaml").write_text(
         yaml.dump({"name": "base", "arch": "all", "version": "1", "provides": provides})
     )

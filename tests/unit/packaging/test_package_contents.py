@@ -50,8 +50,8 @@ def test_agent_loads_the_packaged_default_configuration(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("relations", [CONFIG, CONFIG["overrides"]["rpm"]], ids=["deb", "rpm"])
 def test_dependencies_are_documented_and_exclude_python_and_the_runtime(relations: dict[str, list[str]]) -> None:
-    names = [line.split()[0] for line in (*relations["depends"], *relations["recommends"])]
-    assert not [name for name in names if re.search("python|container|runc|cni", name)]
+    names = [line.split()[0].lstrip("(") for line in (*relations["depends"], *relations["recommends"])]
+    assert not [name for name in names if re.search("python|containerd|containernetworking|runc|cni", name)]
     page = (build.TOP / "docs/reference/package.md").read_text()
     assert not [name for name in names if f"`{name}`" not in page]
 
@@ -139,3 +139,7 @@ def test_the_shipped_python_is_pinned_by_hash(machine: str) -> None:
     pins = conda.pinned(machine)
     assert any("/python-" in pin.path for pin in pins)
     assert [pin.path for pin in pins if not re.fullmatch(SHA256, pin.sha256)] == []
+
+
+def test_rpm_brings_the_container_policy_only_to_a_host_with_selinux() -> None:
+    assert "(container-selinux if selinux-policy-targeted)" in CONFIG["overrides"]["rpm"]["depends"]

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from kubefort.errors import KubefortError
+from kubefort.model.settings.named_addons import LOCAL_PATH_DIRECTORY
 from kubefort.system import files, process
 from kubefort.system.paths import KUBELET, KUBERNETES
 
@@ -19,6 +21,11 @@ from kubefort_agent.system import Host
 
 INHERITED = (KUBERNETES, KUBELET, Path("/etc/containerd"), Path("/etc/cni"), Path("/opt/cni"))
 """New files inherit their directory's label. Debian's policy lets kubelet and containerd use only the right one."""
+VOLUME_LABEL = "system_u:object_r:container_file_t:s0"
+"""Confined pods may write to files with this label."""
+_DEFAULT_TYPES = (None, "var_lib_t", "unlabeled_t")
+"""The types of a directory in /var/lib, or of a new file system there, for which nobody has chosen a label."""
+_RELABEL_TIMEOUT_S = 600.0
 
 
 @dataclass(frozen=True)
@@ -27,6 +34,38 @@ class LabelledDirectory(Directory):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return () if host.path(self.path).is_dir() else await super().diff(host)
+
+
+@dataclass(frozen=True)
+class VolumeDirectory(LabelledDirectory):
+    """A directory for the volumes of pods, with VOLUME_LABEL, which each new volume inherits.
+
+    No policy knows the directory, so a relabel of the file system can reset it and its volumes. They then get the label
+    again. A link, or a type that the host's owner has chosen, is left alone.
+    """
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        if self._needs_label(host):
+            return (f"{self.path}: SELinux label is {_label_of(host.path(self.path))}, expected {VOLUME_LABEL}",)
+        if host.path(self.path).is_symlink():
+            return ()
+        return await super().diff(host)
+
+    async def apply(self, host: Host) -> None:
+        directory = host.path(self.path)
+        if not directory.is_dir():
+            await super().apply(host)
+        if self._needs_label(host):
+            # chcon follows no link that a pod has made. It labels the directory last, so an interrupted run repeats.
+            await process.run(
+                "chcon", "--recursive", "--no-dereference", VOLUME_LABEL, str(directory), timeout=_RELABEL_TIMEOUT_S
+            )
+
+    def _needs_label(self, host: Host) -> bool:
+        directory = host.path(self.path)
+        if directory.is_symlink() or not directory.is_dir():
+            return False
+        return _type_of(_label_of(directory)) in _DEFAULT_TYPES and not _policy_rejects(host, VOLUME_LABEL)
 
 
 @dataclass(frozen=True)
@@ -49,8 +88,7 @@ class Label(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         if not host.path(self.path).exists():
             return (f"{self.path}: is missing",)
-        raw_label = files.selinux_label(host.path(self.path)) or b"none"
-        label = raw_label.rstrip(b"\0").decode(errors="replace")
+        label = _label_of(host.path(self.path))
         return await host.cached_check(self.key, label, lambda: self._check(host, label))
 
     async def _check(self, host: Host, label: str) -> tuple[str, ...]:
@@ -79,6 +117,22 @@ class Label(Resource):
         return None if output.stdout.startswith("<<none>>") else output.stdout.strip()
 
 
+def _label_of(path: Path) -> str:
+    """Return the label of a file, or "none"."""
+    raw_label = files.selinux_label(path) or b"none"
+    return raw_label.rstrip(b"\0").decode(errors="replace")
+
+
+def _policy_rejects(host: Host, label: str) -> bool:
+    """Return whether the loaded policy does not know a label, as on a permissive host without rules for containers."""
+    try:
+        with host.path("/sys/fs/selinux/context").open("r+b", buffering=0) as validator:
+            validator.write(label.encode() + b"\0")
+    except OSError as error:
+        return error.errno == errno.EINVAL
+    return False
+
+
 def _type_of(label: str) -> str | None:
     """Return the type in a label of the form USER:ROLE:TYPE:LEVEL, or None if it has none."""
     parts = label.split(":")
@@ -95,7 +149,8 @@ def _customizable_types(host: Host) -> set[str]:
 def labelled(resources: Iterable[Resource]) -> Iterator[Resource]:
     """Yield the resources, each binary and directory followed by its Label, so that nothing starts unlabelled.
 
-    The INHERITED directories come first, unless there are no resources at all.
+    The INHERITED directories come first, and local-path's directory last, unless there are no resources at all. The
+    latter does not wait for the add-on, whose first volume could otherwise come before the label.
     """
     host_resources = list(resources)
     if not host_resources:
@@ -107,3 +162,4 @@ def labelled(resources: Iterable[Resource]) -> Iterator[Resource]:
             yield Label(resource.path, like=Path("/usr/bin") / resource.path.name, background=resource.background)
         elif isinstance(resource, (Directory, CniPlugin)):
             yield Label(resource.path, like=resource.path)
+    yield VolumeDirectory(Path(LOCAL_PATH_DIRECTORY))

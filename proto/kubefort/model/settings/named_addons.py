@@ -16,6 +16,7 @@ from kubefort.model.settings.addons import Addon, Chart
 
 METRICS_SERVER = "metrics-server"
 LOCAL_PATH = "local-path"
+LOCAL_PATH_DIRECTORY = "/var/lib/local-path"
 ENFORCER = "kube-network-policies"
 BASIC = (METRICS_SERVER, LOCAL_PATH)
 """What `kfctl init --basic-addons` installs."""
@@ -77,8 +78,10 @@ KNOWN = {
         chart=Chart(repository="oci://ghcr.io/rancher/local-path-provisioner/charts", name="local-path-provisioner"),
         version="0.0.37",
         defaults={
-            "storageClass": {"name": LOCAL_PATH, "defaultClass": True},
-            "nodePathMap": [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": ["/var/lib/local-path"]}],
+            # With SELinux, files have the categories of the pod that made them. The runtime relabels a `local` volume
+            # for the next pod, but never a hostPath volume, which is the chart's default.
+            "storageClass": {"name": LOCAL_PATH, "defaultClass": True, "defaultVolumeType": "local"},
+            "nodePathMap": [{"node": "DEFAULT_PATH_FOR_NON_LISTED_NODES", "paths": [LOCAL_PATH_DIRECTORY]}],
             "helperImage": {"repository": _BUSYBOX, "tag": _BUSYBOX_TAG},
             "tolerations": _CONTROL_PLANE_TOLERATIONS,
         },

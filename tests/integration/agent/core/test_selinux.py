@@ -12,7 +12,7 @@ from kubefort.system import files, paths
 from kubefort_agent import desired
 from kubefort_agent.core.components import component
 from kubefort_agent.core.resources.binary import Binary
-from kubefort_agent.core.resources.label import Label, LabelledDirectory
+from kubefort_agent.core.resources.label import VOLUME_LABEL, Label, LabelledDirectory, VolumeDirectory
 from kubefort_agent.core.runmodes import static_pod
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
@@ -23,6 +23,8 @@ CONTEXTS = """\
 /usr/bin(/.*)?        system_u:object_r:bin_t:s0
 /usr/bin/kubelet  --  system_u:object_r:kubelet_exec_t:s0
 """
+VAR_LIB = b"system_u:object_r:var_lib_t:s0\0"
+VOLUMES = VolumeDirectory(Path("/var/lib/local-path"))
 KUBELET = b"system_u:object_r:kubelet_exec_t:s0\0"
 
 
@@ -64,6 +66,7 @@ def test_labels_and_pod_type_are_set_only_with_selinux(selinux: bool) -> None:
     resources = desired.resources(context.spec, context.facts)
     kubelet = next(each for each in resources if isinstance(each, Binary) and each.artifact.name == "kubelet")
     assert (resources[resources.index(kubelet) + 1] == Label(kubelet.path, Path("/usr/bin/kubelet"))) == selinux
+    assert (VOLUMES in resources) == selinux
     assert ("spc_t" in str(static_pod.manifest(component("etcd", context), context))) == selinux
 
 
@@ -79,3 +82,30 @@ async def test_directories_get_their_label_before_their_files_and_keep_their_mod
     assert await own.diff(host)
     host.path(own.path).mkdir(0o700, parents=True)
     assert await own.diff(host) == ()
+
+
+async def test_volumes_get_their_label_again_after_a_relabel(tmp_path: Path) -> None:
+    host = Host(root=tmp_path)
+    directory = host.path(VOLUMES.path)
+    assert await VOLUMES.diff(host)
+    await VOLUMES.apply(host)
+    assert await VOLUMES.diff(host) == ()
+    data = directory / "volume/data"
+    outside = tmp_path / "outside"
+    files.write(data, "")
+    files.write(outside, "")
+    (directory / "volume/link").symlink_to(outside)
+    for path in (directory, data, outside):
+        os.setxattr(path, files.SELINUX, VAR_LIB)
+    assert await VOLUMES.diff(host)
+    await VOLUMES.apply(host)
+    assert await VOLUMES.diff(host) == ()
+    assert files.selinux_label(data) == VOLUME_LABEL.encode() + b"\0"
+    assert files.selinux_label(outside) == VAR_LIB
+
+
+async def test_volumes_keep_a_type_that_the_hosts_owner_has_chosen(tmp_path: Path) -> None:
+    host = Host(root=tmp_path)
+    host.path(VOLUMES.path).mkdir(parents=True)
+    os.setxattr(host.path(VOLUMES.path), files.SELINUX, b"system_u:object_r:nfs_t:s0\0")
+    assert await VOLUMES.diff(host) == ()

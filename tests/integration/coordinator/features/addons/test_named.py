@@ -123,7 +123,10 @@ async def test_the_owner_overrides_values_and_only_an_apply_changes_the_version(
     entry = named(site, LOCAL_PATH, values={"storageClass": {"name": "fast"}})
     await site.apply(entry)
     version, values = await seen(site, LOCAL_PATH)
-    assert (version, values["storageClass"]) == ("1.0.0", {"name": "fast", "defaultClass": True})
+    assert (version, values["storageClass"]) == (
+        "1.0.0",
+        {"name": "fast", "defaultClass": True, "defaultVolumeType": "local"},
+    )
 
     monkeypatch.setitem(KNOWN, LOCAL_PATH, replace(KNOWN[LOCAL_PATH], version="2.0.0", defaults={}))  # a self-upgrade
     assert await site.reasons() == []
