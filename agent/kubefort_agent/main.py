@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from pathlib import Path
 
@@ -101,10 +100,6 @@ def _run_async_command(options: argparse.Namespace) -> int:
     return asyncio.run(command(options.root))
 
 
-def _append_to_path(*directories: str) -> None:
-    os.environ["PATH"] = os.pathsep.join((*os.get_exec_path(), *directories))
-
-
 async def _run(root: Path) -> int:
     """Run the agent until it is stopped."""
     from kubefort_agent.system import memory
@@ -131,7 +126,6 @@ async def _plan(root: Path) -> int:
     from kubefort_agent.core.reconcile.spec_file import SpecFile
     from kubefort_agent.system import Host, facts
 
-    _append_to_path("/usr/local/bin")  # for ctr; sudo may omit it
     host = Host(root)
     spec = SpecFile(host.path(paths.SPEC)).spec
     if spec is None:
@@ -152,7 +146,6 @@ async def _plan(root: Path) -> int:
 async def _support(root: Path, since: float, tail: int) -> int:
     from kubefort_agent.features.logs import support
 
-    _append_to_path("/usr/local/bin", "/usr/sbin", "/sbin")
     await support.write(root, since, tail)
     return 0
 
@@ -165,7 +158,6 @@ async def _preflight(root: Path) -> int:
     from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
     from kubefort_agent.system import Host
 
-    _append_to_path("/usr/sbin", "/sbin")  # for matchpathcon; su omits them
     spec = decode(sys.stdin.buffer.read(), NodeSpec, "standard input")
     checks = await preflight(Host(root), spec, () if spec.artifacts else EARLY_CHECKS)
     sys.stdout.write(f"{encode(checks).decode()}\n")

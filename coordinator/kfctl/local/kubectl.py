@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import os
+import shutil
+from pathlib import Path
 
 from kubefort.config import kubectl
 from kubefort.errors import KubefortError
+from kubefort.system import search_path
 
 from kfctl.output.progress import Reporter
+
+BINARY = Path("/usr/local/bin/kubectl")
 
 
 async def set_up(report: Reporter) -> None:
@@ -29,3 +34,19 @@ async def set_up(report: Reporter) -> None:
             continue
         switch = "" if is_current else f"; to switch to it, run `kubectl config use-context {context}`"
         report.note(f"kubectl: added context {context} to ~{user}/.kube/config{switch}")
+    advice = path_advice(search_path.of_caller())
+    if advice is not None:
+        report.note(advice)
+
+
+def path_advice(caller_path: str | None) -> str | None:
+    """Say what to type if a shell with this PATH does not find kubectl. Return None if it does, or if that is unknown.
+
+    On Enterprise Linux, sudo's secure_path lacks /usr/local/bin.
+    """
+    if caller_path is None or not BINARY.exists() or shutil.which(BINARY.name, path=caller_path):
+        return None
+    return (
+        f"kubectl: {BINARY.parent} is not on your PATH. In a root shell, run `export PATH=$PATH:{BINARY.parent}`. "
+        f"With sudo, type `sudo {BINARY}`."
+    )

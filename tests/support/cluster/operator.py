@@ -21,6 +21,8 @@ ADMIN = "/etc/kubernetes/admin.conf"
 BUNDLE = "/root/bundle"
 CLUSTER_FILE = "/root/cluster.yaml"
 CHANGE_FILE = "/root/change.yaml"
+AFTER_SU = {"PATH": "/usr/local/bin:/usr/bin:/bin"}
+"""The environment of root after `su` without `-` on Debian, which lacks the sbin directories."""
 JOIN = re.compile(r"kfctl join \S+ --token \S+ --ca-cert-hash \S+")
 
 
@@ -95,7 +97,7 @@ class Operator:
         with self.steps.step("copy the bundle to cp1"):
             self.first.put(bundle.ensure(self.version), BUNDLE)
         with self.steps.step("kfctl init on cp1"):
-            output = self.first.run(*self.init_command(), *arguments, timeout=600)
+            output = self.first.run(*self.init_command(), *arguments, timeout=600, env=AFTER_SU)
         self._check_status("kfctl init")
         return output
 
@@ -126,7 +128,7 @@ class Operator:
     def join(self, host: Host) -> None:
         """Run `kfctl join` on a host with a new token."""
         with self.steps.step(f"kfctl join on {host.name} ({self.role(host)})"):
-            host.run(*self.token(self.role(host)), timeout=600)
+            host.run(*self.token(self.role(host)), timeout=600, env=AFTER_SU)
         self._check_status(f"kfctl join on {host.name}")
 
     def force_reset(self, host: Host) -> None:
