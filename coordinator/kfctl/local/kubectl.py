@@ -40,7 +40,7 @@ async def set_up(report: Reporter) -> None:
 
 
 def path_advice(caller_path: str | None) -> str | None:
-    """Say what to type if a shell with this PATH does not find kubectl. Return None if it does, or if that is unknown.
+    """Say what to run if a shell with this PATH does not find kubectl. Return None if it does, or if that is unknown.
 
     On Enterprise Linux, sudo's secure_path lacks /usr/local/bin.
     """
@@ -48,5 +48,5 @@ def path_advice(caller_path: str | None) -> str | None:
         return None
     return (
         f"kubectl: {BINARY.parent} is not on your PATH. In a root shell, run `export PATH=$PATH:{BINARY.parent}`. "
-        f"With sudo, type `sudo {BINARY}`."
+        f"With sudo, run `sudo {BINARY}`."
     )

@@ -1,17 +1,17 @@
-"""Find programs whatever PATH the caller has: `su` omits the sbin directories, and sudo may omit /usr/local/bin."""
+"""Find binaries whatever PATH the caller has: `su` omits the sbin directories, and sudo may omit /usr/local/bin."""
 
 from __future__ import annotations
 
 import os
 
 SYSTEM_DIRECTORIES = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")
-"""The PATH that systemd gives a service. It has Kubefort's own programs, the bundle's and the distribution's."""
+"""The PATH that systemd gives a service. It has Kubefort's own binaries, the bundle's and the distribution's."""
 
 
 def complete() -> None:
     """Append the system's directories that are missing to the PATH of this process, and so of its subprocesses.
 
-    The launcher of each program in the package calls this first. The caller's directories keep their precedence.
+    The launcher of each binary in the package calls this first. The caller's directories keep their precedence.
     """
     # An empty entry would stand for the working directory.
     directories = [directory for directory in os.environ.get("PATH", "").split(os.pathsep) if directory]

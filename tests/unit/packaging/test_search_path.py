@@ -1,4 +1,4 @@
-"""The package's programs find their own and the system's programs, whatever PATH their caller has."""
+"""The package's binaries find their own and the system's binaries, whatever PATH their caller has."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from kubefort.system import files, search_path
 
 import build
 
-PROGRAM = """\
+MODULE = """\
 import asyncio, json, os, shutil
 from kubefort.system import process, search_path
 
@@ -22,14 +22,14 @@ def main():
     assert shutil.which("ldconfig")
     print(json.dumps([os.get_exec_path(), search_path.of_caller()]))
 """
-"""Runs a program that every distribution has only in an sbin directory."""
+"""Runs a binary that every distribution has only in an sbin directory."""
 
 
 @pytest.mark.parametrize("path", ["/usr/local/bin:/usr/bin:/bin", "/sbin:/bin:/usr/sbin:/usr/bin", "/own:", "", None])
 def test_launcher_completes_the_path_of_its_caller(tmp_path: Path, path: str | None) -> None:
-    (tmp_path / "program.py").write_text(PROGRAM)
+    (tmp_path / "example.py").write_text(MODULE)
     launcher = tmp_path / "launcher"
-    launcher.write_text(build.launcher("program"))
+    launcher.write_text(build.launcher("example"))
     environment = {} if path is None else {"PATH": path}
     directories, caller_path = json.loads(subprocess.check_output([sys.executable, launcher], env=environment))
     given = [directory for directory in (path or "").split(":") if directory]
@@ -38,7 +38,7 @@ def test_launcher_completes_the_path_of_its_caller(tmp_path: Path, path: str | N
     assert caller_path == path
 
 
-def test_a_shell_that_does_not_find_kubectl_is_told_what_to_type(
+def test_a_shell_that_does_not_find_kubectl_is_told_what_to_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kubectl, "BINARY", tmp_path / "kubectl")

@@ -24,7 +24,7 @@ INHERITED = (KUBERNETES, KUBELET, Path("/etc/containerd"), Path("/etc/cni"), Pat
 VOLUME_LABEL = "system_u:object_r:container_file_t:s0"
 """Confined pods may write to files with this label."""
 _DEFAULT_TYPES = (None, "var_lib_t", "unlabeled_t")
-"""The types of a directory in /var/lib, or of a new file system there, for which nobody has chosen a label."""
+"""The types of a directory in /var/lib, or of a new file system there, if the host's owner has chosen no label."""
 _RELABEL_TIMEOUT_S = 600.0
 
 
