@@ -104,22 +104,22 @@ def run_pod(operator: Operator, vm: Host, name: str, *, volume: dict[str, object
 
 def test_a_confined_pod_writes_under_local_paths_directory_also_after_a_relabel(operator: Operator, vm: Host) -> None:
     assert vm.run("getenforce").strip() == "Enforcing"
-    volume = f"{VOLUMES}/pvc-1"
     script = "umask 0; mkdir /data/pvc-1; echo first >/data/pvc-1/file; cat /proc/self/attr/current"
     assert ":container_t:" in run_pod(operator, vm, "writer", volume=host_path(VOLUMES), script=script, user=0)
 
     # Like a forced relabel during a boot, which ends before the agent starts.
     vm.run("systemctl", "stop", "kubefort-agent")
     vm.run("restorecon", "-RF", VOLUMES)
-    assert ":var_lib_t:" in vm.run("stat", "--format=%C", f"{volume}/file")
+    assert ":var_lib_t:" in vm.run("stat", "--format=%C", VOLUMES)
     vm.run("systemctl", "start", "kubefort-agent")
 
     def is_labelled() -> bool:
         return ":container_file_t:" in vm.run("stat", "--format=%C", VOLUMES)
 
-    operator.retry("the agent labels the volumes again", is_labelled, 120 * vm.time_factor, interval=3)
-    run_pod(operator, vm, "appender", volume=host_path(volume), script="echo second >>/data/file", user=1000)
-    assert vm.read(f"{volume}/file").split() == ["first", "second"]
+    operator.retry("the agent labels the directory again", is_labelled, 120 * vm.time_factor, interval=3)
+    script = "mkdir /data/pvc-3; echo second >/data/pvc-3/file"
+    run_pod(operator, vm, "later-writer", volume=host_path(VOLUMES), script=script, user=0)
+    assert vm.read(f"{VOLUMES}/pvc-3/file").strip() == "second"
 
 
 def test_confined_pods_use_a_claim_of_local_paths_kind_in_turn(operator: Operator, vm: Host) -> None:

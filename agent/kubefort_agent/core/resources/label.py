@@ -23,9 +23,8 @@ INHERITED = (KUBERNETES, KUBELET, Path("/etc/containerd"), Path("/etc/cni"), Pat
 """New files inherit their directory's label. Debian's policy lets kubelet and containerd use only the right one."""
 VOLUME_LABEL = "system_u:object_r:container_file_t:s0"
 """Confined pods may write to files with this label."""
-_DEFAULT_TYPES = (None, "var_lib_t", "unlabeled_t")
-"""The types of a directory in /var/lib, or of a new file system there, if the host's owner has chosen no label."""
-_RELABEL_TIMEOUT_S = 600.0
+_DEFAULT_TYPES = (None, "var_lib_t", "unlabeled_t", "default_t", "mnt_t")
+"""The types of a directory in /var/lib, or of what is mounted on it, if the host's owner has chosen no label."""
 
 
 @dataclass(frozen=True)
@@ -40,8 +39,11 @@ class LabelledDirectory(Directory):
 class VolumeDirectory(LabelledDirectory):
     """A directory for the volumes of pods, with VOLUME_LABEL, which each new volume inherits.
 
-    No policy knows the directory, so a relabel of the file system can reset it and its volumes. They then get the label
-    again. A link, or a type that the host's owner has chosen, is left alone.
+    No policy knows the directory, so a relabel of the file system can reset it. It then gets the label again. A link,
+    or a type that the host's owner has chosen, is left alone.
+
+    The volumes in it are never touched. The container runtime labels each one when a pod starts, with the categories
+    that keep other pods out.
     """
 
     async def diff(self, host: Host) -> tuple[str, ...]:
@@ -56,10 +58,7 @@ class VolumeDirectory(LabelledDirectory):
         if not directory.is_dir():
             await super().apply(host)
         if self._needs_label(host):
-            # chcon follows no link that a pod has made. It labels the directory last, so an interrupted run repeats.
-            await process.run(
-                "chcon", "--recursive", "--no-dereference", VOLUME_LABEL, str(directory), timeout=_RELABEL_TIMEOUT_S
-            )
+            os.setxattr(directory, files.SELINUX, VOLUME_LABEL.encode() + b"\0", follow_symlinks=False)
 
     def _needs_label(self, host: Host) -> bool:
         directory = host.path(self.path)

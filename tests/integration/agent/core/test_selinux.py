@@ -84,24 +84,35 @@ async def test_directories_get_their_label_before_their_files_and_keep_their_mod
     assert await own.diff(host) == ()
 
 
-async def test_volumes_get_their_label_again_after_a_relabel(tmp_path: Path) -> None:
+async def test_the_volumes_directory_gets_its_label_again_and_no_volume_is_touched(tmp_path: Path) -> None:
     host = Host(root=tmp_path)
     directory = host.path(VOLUMES.path)
     assert await VOLUMES.diff(host)
     await VOLUMES.apply(host)
     assert await VOLUMES.diff(host) == ()
     data = directory / "volume/data"
-    outside = tmp_path / "outside"
     files.write(data, "")
-    files.write(outside, "")
-    (directory / "volume/link").symlink_to(outside)
-    for path in (directory, data, outside):
-        os.setxattr(path, files.SELINUX, VAR_LIB)
+    pods_label = b"system_u:object_r:container_file_t:s0:c1,c2\0"
+    for path in (data.parent, data):
+        os.setxattr(path, files.SELINUX, pods_label)
+    os.setxattr(directory, files.SELINUX, VAR_LIB)
     assert await VOLUMES.diff(host)
     await VOLUMES.apply(host)
     assert await VOLUMES.diff(host) == ()
-    assert files.selinux_label(data) == VOLUME_LABEL.encode() + b"\0"
-    assert files.selinux_label(outside) == VAR_LIB
+    assert files.selinux_label(directory) == VOLUME_LABEL.encode() + b"\0"
+    assert files.selinux_label(data.parent) == files.selinux_label(data) == pods_label
+
+
+async def test_the_target_of_a_linked_volumes_directory_keeps_its_label(tmp_path: Path) -> None:
+    host = Host(root=tmp_path)
+    target = tmp_path / "elsewhere"
+    target.mkdir()
+    os.setxattr(target, files.SELINUX, VAR_LIB)
+    host.path(VOLUMES.path).parent.mkdir(parents=True, exist_ok=True)
+    host.path(VOLUMES.path).symlink_to(target)
+    assert await VOLUMES.diff(host) == ()
+    await VOLUMES.apply(host)
+    assert files.selinux_label(target) == VAR_LIB
 
 
 async def test_volumes_keep_a_type_that_the_hosts_owner_has_chosen(tmp_path: Path) -> None:
