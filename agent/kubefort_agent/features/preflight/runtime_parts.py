@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.releases.runtimes import TITLES, Part, artifacts_of, numbers, unmet_requirement, version_of
 from kubefort.model.versions import parse
+from kubefort.system import files
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.bundled_runtime import BLOCKER_HINT, from_bundle, lacking, planned_facts
@@ -130,11 +129,11 @@ async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
 
 def _check_exec_signals(host: Host) -> list[Check]:
     """Warn if AppArmor will deny signals from `kubectl exec`. That is no error, because most pods send none."""
-    stacks_profiles = _read_or_empty(kernel.sysctl_path(STACKING, host.root)).strip() == "1"
+    stacks_profiles = files.text_or_empty(kernel.sysctl_path(STACKING, host.root)).strip() == "1"
     if not stacks_profiles:
         return []
     # The owner's own profile has a rule for stacked labels.
-    if "//&" in _read_or_empty(host.path(OWN_PROFILE)):
+    if "//&" in files.text_or_empty(host.path(OWN_PROFILE)):
         return []
     message = (
         f"{STACKING} is 1, so containerd's default AppArmor profile denies signals from `kubectl exec` and "
@@ -146,8 +145,8 @@ def _check_exec_signals(host: Host) -> list[Check]:
 
 async def _check_confined_runc(host: Host, spec: NodeSpec) -> list[Check]:
     """Warn if AppArmor will keep runc from stopping pods. That is no error: containerd may be patched."""
-    # Each line has the form "NAME (MODE)".
-    profiles = _read_or_empty(host.path(_LOADED_PROFILES)).splitlines()
+    # Each line has the form "NAME (MODE)". In a container, even root may be unable to read them.
+    profiles = files.text_or_empty(host.path(_LOADED_PROFILES)).splitlines()
     has_runc_profile = any(profile.startswith("runc (") for profile in profiles)
     if not has_runc_profile or spec.cluster.container_runtime.source == "bundle":
         return []
@@ -161,10 +160,6 @@ async def _check_confined_runc(host: Host, spec: NodeSpec) -> list[Check]:
         "distribution has patched it, no pod can be stopped (https://github.com/opencontainers/runc/issues/4281)"
     )
     return [Check("AppArmor", "warning", message, f"update containerd to {fixed_version} or later, or {_USE_BUNDLE}")]
-
-
-def _read_or_empty(path: Path) -> str:
-    return path.read_text(errors="replace") if path.is_file() else ""
 
 
 async def selinux(host: Host, spec: NodeSpec) -> list[Check]:

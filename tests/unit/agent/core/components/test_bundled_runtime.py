@@ -436,3 +436,13 @@ async def test_a_containerd_that_denies_signals_from_a_confined_runc_is_reported
         host.path(path).parent.mkdir(parents=True, exist_ok=True)
         host.path(path).write_text(text)
     assert [check.severity for check in await runtime_parts.apparmor(host, spec(source=source))] == severities
+
+
+async def test_profiles_that_cannot_be_read_are_no_finding(host: Host) -> None:
+    for path, text in {"/sys/module/apparmor/parameters/enabled": "Y\n", "/sbin/apparmor_parser": ""}.items():
+        host.path(path).parent.mkdir(parents=True, exist_ok=True)
+        host.path(path).write_text(text)
+    profiles = host.path("/sys/kernel/security/apparmor/profiles")
+    profiles.parent.mkdir(parents=True)
+    profiles.symlink_to("/proc/self/mem")  # a regular file that not even root can read from its start
+    assert await runtime_parts.apparmor(host, spec()) == []
