@@ -94,7 +94,9 @@ def lacking(result: CommandResult) -> list[str]:
         # The first run began with 30 GB, and used 5 GB outside the cache.
         (replace(README, free_gb=15, cached_gb=10), "check-demo", []),
         (replace(README, free_gb=5, cached_gb=20), "check-test", []),
-        (replace(README, free_gb=1, cached_gb=40), "check-demo", ["Disk space"]),
+        # The lab would refuse to create five hosts, but not one.
+        (replace(README, free_gb=10, cached_gb=40), "check-demo", ["Disk space"]),
+        (replace(README, free_gb=10, cached_gb=40), "check-demo HOSTS=1", []),
         (replace(README, memory_gb=1), "check-demo CHECK=no", []),
     ],
 )
@@ -113,6 +115,18 @@ def test_everything_is_named_at_once_and_nothing_is_changed(target: str, tmp_pat
 @pytest.mark.parametrize("hosts", ["2", "five"])
 def test_a_number_of_hosts_that_the_demo_cannot_use_is_refused(hosts: str, tmp_path: Path) -> None:
     assert README.make(tmp_path, "check-demo", f"HOSTS={hosts}").code != 0
+
+
+def test_a_demo_with_one_host_is_not_advised_to_use_one_host(tmp_path: Path) -> None:
+    result = replace(README, memory_gb=2).make(tmp_path, "check-demo", "HOSTS=1")
+    assert lacking(result) == ["Memory"]
+    assert "HOSTS=1" not in result.output
+
+
+def test_the_check_needs_no_home_variable(tmp_path: Path) -> None:
+    script = REPOSITORY / "tests/tools/check-machine"
+    result = run_coded("env", "-u", "HOME", "-u", "KUBEFORT_LAB_CACHE", "sh", script, "test", check=False, cwd=tmp_path)
+    assert result.code == 0 or lacking(result)
 
 
 def test_after_plain_su_recipes_find_sbin_and_git_reads_another_users_checkout(tmp_path: Path) -> None:
