@@ -114,7 +114,10 @@ class BundleContents:
         if self.etcd and not re.fullmatch(r"v?3\.\d+\.\d+(-\d+)?", self.etcd):
             raise InvalidInput(f"{self.etcd!r} is not a version of etcd", "use a version such as 3.6.11")
         if not re.match(r"none|v?[34]\.", versions[HELM]):
-            raise InvalidInput(f"cannot include Helm {versions[HELM]}: expected Helm 3 or 4", "omit --helm")
+            raise InvalidInput(
+                f"cannot include Helm {versions[HELM]}: expected Helm 3 or 4",
+                f"name another version, such as {defaults.helm}",
+            )
         if versions[HELM] == "none" and self.config and self.config.has_charts:
             raise InvalidInput("cannot leave out Helm: cluster.yaml has charts", "omit --helm")
         has_containerd = versions["containerd"] != "none"
@@ -271,7 +274,7 @@ def _refuse_changed_releases(contents: BundleContents, base: Manifest) -> None:
     if base_helm is None or not base_helm.version:
         return
     if contents.helm and contents.helm.removeprefix("v") != base_helm.version:
-        raise InvalidInput(f"cannot change Helm {base_helm.version} of {contents.base}", "omit --helm")
+        raise InvalidInput(f"cannot change Helm {base_helm.version} of {contents.base}", "omit --helm and --release")
 
 
 def _copy_addons_of_base(bundle: _Bundle, base: _BaseBundle, artifacts: list[BundleArtifact]) -> list[BundleArtifact]:

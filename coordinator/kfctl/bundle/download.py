@@ -139,7 +139,17 @@ def retrying(request: Callable[[], T], bytes_received: Callable[[], int] = lambd
 
 
 def require_reachable(url: str) -> None:
-    """Raise Unavailable within seconds unless the server responds, with any status."""
+    """Raise Unavailable unless the server responds, with any status.
+
+    Two short attempts get past one lost connection, and do not keep a host without internet access waiting.
+    """
+    try:
+        _request_once(url)
+    except Unavailable:
+        _request_once(url)
+
+
+def _request_once(url: str) -> None:
     with contextlib.suppress(HttpError), opened(url, allow_downgrade=True, timeout=10.0):
         pass
 

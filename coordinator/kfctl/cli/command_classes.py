@@ -27,7 +27,7 @@ OPTION_HEADINGS = {
     ),
     "Download options": (
         *("--bundle", "--bandwidth", "--registry", "--binaries-url", "--github-url", "--helm-url"),
-        "--registry-mirror",
+        *("--registry-mirror", "--release"),
     ),
 }
 """A heading in the help → the flags under it. All other flags come first, under "Options"."""

@@ -38,7 +38,7 @@ from msgspec.structs import replace
 
 from kfctl.actions.settings import apply
 from kfctl.actions.setup.init_config import InitOptions, differences, requested_cluster, version_to_download
-from kfctl.actions.setup.init_proxy import inherited_proxy
+from kfctl.actions.setup.init_proxy import inherited_proxy, kubectl_warning, unused_proxy_warning
 from kfctl.actions.setup.join import needs_plugin
 from kfctl.actions.upgrades import bundles
 from kfctl.api import credentials
@@ -128,7 +128,15 @@ class _InitRun:
             self.report.note(
                 f"warning: --basic-addons is ignored; run `kfctl config edit`, and add {missing_addons} to `addons`"
             )
+        self._warn_of_unused_proxy(overview)
         self.report.result(f"The cluster already exists and was not changed.\n{NEXT_STEPS}", status="unchanged")
+
+    def _warn_of_unused_proxy(self, overview: Overview) -> None:
+        """Warn if this run leaves the settings as they are, although the environment has another proxy."""
+        if overview.cluster is None:
+            return
+        if warning := unused_proxy_warning(overview.cluster, os.environ):
+            self.report.note(f"warning: {warning}")
 
     async def _create_cluster(self, overview: Overview) -> None:
         bootstrap = await self.ensure_bootstrap(overview)
@@ -149,6 +157,7 @@ class _InitRun:
             return await self._start_bootstrap(await self._store_settings())
         if earlier.status == "running":
             self.report.note(f"{earlier.title} is already running")
+            self._warn_of_unused_proxy(overview)
             return earlier
         stopped_at_addon = await _is_cluster_complete(self.client, earlier) and overview.addons
         if stopped_at_addon:
@@ -165,6 +174,8 @@ class _InitRun:
                 self.report.note(f"restarting the unfinished bootstrap with new settings: {changes}")
                 return await self._start_bootstrap(cluster)
         self.report.note(f"resuming: {earlier.title}")
+        if self.file.proxy is None:
+            self._warn_of_unused_proxy(overview)
         return await self.client.resume(earlier.id, self.options.ignored)
 
     async def _store_settings(self) -> Cluster:
@@ -185,9 +196,9 @@ class _InitRun:
         hosts = with_stored_bmcs(self.file.hosts, await self.client.store_files(bmc_files))
         request = _bootstrap_arguments(self.options, cluster, self.host, hosts)
         self.report.note(f"creating cluster {cluster.name} with Kubernetes {cluster.kubernetes_version}")
-        if self.options.proxy:
+        if cluster.proxy and self.file.proxy is None:  # it is from the environment, or from an earlier run
             self.report.note(
-                f"the cluster uses the proxy {self.options.proxy.https_proxy} from https_proxy for charts and images; "
+                f"the cluster uses the proxy {cluster.proxy.https_proxy} for charts and images; "
                 "to change that later, run `kfctl config edit`"
             )
         return await self.client.start("bootstrap", request)
@@ -238,6 +249,8 @@ class _InitRun:
         if pending_addons:
             hint = f"Fix the cause above, then run:\n{named_addons.RETRY}"
             self.report.note(f"warning: add-ons are not ready: {pending_addons}. {hint}")
+        if overview.cluster and (warning := kubectl_warning(overview.cluster, os.environ)):
+            self.report.note(f"warning: {warning}")
         text = _success_message(bootstrap, commands)
         self.report.result(text, status="created", host=self.host, joinCommands=commands)
 
@@ -470,15 +483,16 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
     """Return `options`, with a downloaded bundle if none was given and the coordinator lacks the one it needs."""
     this_host.require_root("init")
     is_member = enrolled() is not None
-    if options.bundles:
-        return options
-    if is_member and (paths.KUBERNETES / "admin.conf").exists():  # this host is set up already
-        return options
+    is_set_up = is_member and (paths.KUBERNETES / "admin.conf").exists()
     report = reporter(output)
+    if options.bundles or is_set_up:
+        bundles.warn_of_unused_releases(sources, report)
+        return options
     file, host = read_cluster_file(options, note=lambda _: None)  # `init` prints the warnings
     stored_versions = [path.parent.name for path in (paths.COORDINATOR / "bundles").glob(f"v*/{MANIFEST}")]
     version = _resolve_download(options, file, stored_versions, sources, report)
     if version is None:
+        bundles.warn_of_unused_releases(sources, report)
         return options
     cluster, _ = requested_cluster(options, file, [version])
     node = Node(host, asyncio.run(own_address(options, file, host)), CONTROL_PLANE)

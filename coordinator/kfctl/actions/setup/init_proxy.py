@@ -13,8 +13,8 @@ from urllib.parse import urlsplit
 from kubefort.config.host_files import proxy_errors
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
-from kubefort.model.settings import named_addons
-from kubefort.model.settings.cluster import Proxy
+from kubefort.model.settings import http_proxy, named_addons
+from kubefort.model.settings.cluster import Cluster, Proxy
 
 from kfctl.actions.setup.init_config import InitOptions
 
@@ -53,6 +53,33 @@ def inherited_proxy(
     return None
 
 
+def unused_proxy_warning(cluster: Cluster, environment: Mapping[str, str]) -> str | None:
+    """Return what to add to the settings if the environment has another proxy than an existing cluster, or None."""
+    proxy = _read(environment)
+    if proxy is None:
+        return None
+    if cluster.proxy and _without_login(proxy.https_proxy).rstrip("/") == cluster.proxy.https_proxy.rstrip("/"):
+        return None
+    lines = "".join(f"\n  {line}" for line in _settings(proxy))
+    return (
+        "the cluster keeps its settings, so it does not use the proxy in https_proxy for charts and images. "
+        f"If the hosts need that proxy, run `kfctl config edit` once the control plane runs, and set:{lines}"
+    )
+
+
+def kubectl_warning(cluster: Cluster, environment: Mapping[str, str]) -> str | None:
+    """Return what to run if kubectl would send its requests to the environment's proxy, or None."""
+    url = f"https://{cluster.endpoint}"
+    if not cluster.endpoint or http_proxy.proxy_for(url, environment) is None:
+        return None
+    # kubectl prefers the name in upper case, unlike kfctl.
+    name = "NO_PROXY" if environment.get("NO_PROXY") else "no_proxy"
+    return (
+        "if your shell has https_proxy, kubectl uses that proxy too. To reach the cluster directly, run:\n"
+        f'export {name}="${name},{urlsplit(url).hostname}"'
+    )
+
+
 def _read(environment: Mapping[str, str]) -> Proxy | None:
     """Return the environment's proxy, whose URLs may contain a login, or None if HTTPS requests use no proxy."""
     https_proxy = _url(_variable(environment, "https_proxy"))
@@ -78,8 +105,9 @@ def _inheritance_blocker(proxy: Proxy, options: InitOptions) -> str | None:
     """Return why the cluster must not take a proxy without being asked to, or None."""
     if _has_login(proxy):
         return "it has a login, which may be personal, and every host would store it"
-    if any(proxy_errors(proxy)):
-        return "expected URLs such as http://proxy.example.org:3128, and hosts, domains or CIDRs in no_proxy"
+    errors = "; ".join(str(error) for error in proxy_errors(proxy))
+    if errors:
+        return errors
     if _is_loopback(proxy.https_proxy) or _is_loopback(proxy.http_proxy):
         return "other hosts cannot reach a loopback address"
     if options.cluster_file:
@@ -90,6 +118,17 @@ def _inheritance_blocker(proxy: Proxy, options: InitOptions) -> str | None:
 
 def _has_login(proxy: Proxy) -> bool:
     return "@" in proxy.https_proxy or "@" in proxy.http_proxy
+
+
+def _without_login(url: str) -> str:
+    login, at, address = url.rpartition("@")
+    if not at:
+        return url
+    # A password may contain "://" too, so keep only a known scheme.
+    scheme = login.partition("://")[0]
+    if scheme not in ("https", "socks5"):
+        scheme = "http"
+    return f"{scheme}://{address}"
 
 
 def _is_loopback(url: str) -> bool:
@@ -117,8 +156,7 @@ def _settings(proxy: Proxy) -> list[str]:
     for field, url in (("httpProxy", proxy.http_proxy), ("httpsProxy", proxy.https_proxy)):
         if not url:
             continue
-        scheme, _, rest = url.partition("://")
-        public_url = f"{scheme}://{rest.rpartition('@')[2]}"
+        public_url = _without_login(url)
         line = f"  {field}: {public_url}"
         if _is_loopback(public_url):
             line += "  # use an address that every host reaches"

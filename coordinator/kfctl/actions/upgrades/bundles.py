@@ -110,6 +110,15 @@ def require_download_allowed(cluster: Cluster) -> None:
         )
 
 
+def warn_of_unused_releases(sources: Sources, report: Reporter) -> None:
+    """Warn that --release, if it was given, has no effect. Call this if nothing needs to be downloaded."""
+    if sources.releases:
+        report.note(
+            "warning: --release is ignored, because the bundle exists and nothing is downloaded; "
+            "to make another bundle, pass it to `kfctl bundle create`"
+        )
+
+
 def download(
     cluster: Cluster,
     sources: Sources,

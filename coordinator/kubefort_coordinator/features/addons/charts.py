@@ -190,6 +190,8 @@ async def _download(coordinator: Coordinator, cluster: Cluster, addon: Addon) ->
 async def _download_manifest(url: str, proxy_url: str | None) -> bytes:
     import httpx  # after the Kubernetes client, which imports less of it
 
+    if proxy_url and proxy_url.startswith("socks"):  # the package lacks httpx's library for SOCKS
+        raise Unavailable(f"{url}: found a SOCKS proxy, expected an HTTP proxy")
     headers = {"Accept-Encoding": "identity"}
     body = b""
     try:

@@ -3,7 +3,7 @@
 The cluster's settings hold such an entry with its version, so a new version in KNOWN takes effect only through
 `kfctl apply`, whose plan shows it. New `defaults` take effect with the next change of the add-on.
 
-docs/reference/package.md says where each version was confirmed. The address of local-path's chart is unconfirmed.
+docs/reference/package.md says where each version was confirmed.
 """
 
 from __future__ import annotations

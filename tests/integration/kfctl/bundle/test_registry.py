@@ -11,6 +11,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 from urllib.parse import parse_qs
 
 import pytest
@@ -307,6 +308,15 @@ def test_init_and_upgrade_get_past_missing_releases_by_following_the_hints(
             sources = sources._replace(releases=(*sources.releases, (name, "3.99.0")))
         manifest = verify(bundles.download(Cluster("v1.34.3"), sources, reporter("text")))
     assert {artifact.version for artifact in manifest.artifacts if artifact.version} == {"3.99.0"}
+
+
+def test_one_lost_connection_does_not_make_a_site_unreachable(monkeypatch: pytest.MonkeyPatch) -> None:
+    opened = mock.Mock(side_effect=[Unavailable("reset"), contextlib.nullcontext()])
+    monkeypatch.setattr(download, "opened", opened)
+    download.require_reachable("https://example.invalid")
+    opened.side_effect = Unavailable("reset")
+    with pytest.raises(Unavailable):
+        download.require_reachable("https://example.invalid")
 
 
 def test_release_flag_reaches_the_download_and_is_validated() -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from kubefort.errors import Unavailable
 from kubefort.model import document
 from kubefort.model.operations.operation import BootstrapArguments
 from kubefort.model.reports.health import Finding
@@ -157,7 +158,11 @@ async def test_a_download_that_fails_twice_is_repeated(site: Site, upstream: Ups
         with pytest.raises(charts.NotFetched):
             await charts.archive(site.coordinator, addon)
         assert upstream.failures_left == 1
-    assert upstream.failures_left == 1
+
+
+async def test_a_socks_proxy_fails_the_download_of_a_manifest_like_any_other_cause() -> None:
+    with pytest.raises(Unavailable):
+        await charts._download_manifest("https://example.invalid/install.yaml", "socks5://proxy.invalid:1080")
 
 
 @pytest.mark.parametrize("cause", ["offline", "silent", "no helm", "unsigned"])

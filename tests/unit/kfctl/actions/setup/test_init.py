@@ -17,6 +17,7 @@ from kfctl.actions.setup.init import dry_init, init, require_one_subnet
 from kfctl.actions.setup.init_config import InitOptions, requested_cluster, version_to_download
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
+from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, enrolment, this_host
 from kubefort.config import kubectl
 from kubefort.config.loader import ClusterFile
@@ -281,6 +282,31 @@ async def test_second_init_keeps_the_proxy_of_the_first(
     fake.overview = overview("failed", msgspec.structs.replace(NEW, vip=VirtualIP("10.0.0.100"), proxy=proxy))
     await init(dataclasses.replace(options, vip="10.0.0.100", proxy=proxy if in_environment else None), 30, "text")
     assert len(fake.requests("ResumeOperation")) == 1
+
+
+@pytest.mark.parametrize("status", ["failed", "running"])
+async def test_second_init_says_that_it_does_not_take_a_new_proxy(
+    host: list[str],
+    fake: FakeCoordinator,
+    options: InitOptions,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    status: str,
+) -> None:
+    monkeypatch.setenv("https_proxy", "http://proxy.example.org:3128")
+    fake.overview = overview(status, msgspec.structs.replace(CLUSTER, endpoint="192.0.2.100:6443"))
+    await init(options, 30, "text")
+    output = capsys.readouterr().out
+    assert "httpsProxy: http://proxy.example.org:3128" in output
+    assert 'export no_proxy="$no_proxy,192.0.2.100"' in output
+
+
+def test_init_says_that_a_release_does_not_change_a_bundle(
+    host: list[str], options: InitOptions, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    sources = Sources(releases=(("runc", "1.5.2"),))
+    init_action.with_bundle(dataclasses.replace(options, bundles=(tmp_path,)), sources, "text")
+    assert "--release is ignored" in capsys.readouterr().out
 
 
 def test_init_takes_the_proxy_only_until_the_control_plane_exists(

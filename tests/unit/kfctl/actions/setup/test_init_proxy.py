@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 import yaml
 from kfctl.actions.setup.init_config import InitOptions, requested_cluster
-from kfctl.actions.setup.init_proxy import CHECK, inherited_proxy
+from kfctl.actions.setup.init_proxy import CHECK, inherited_proxy, kubectl_warning, unused_proxy_warning
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
 from kubefort.model.settings import http_proxy
 from kubefort.model.settings.addons import Addon
-from kubefort.model.settings.cluster import Proxy
+from kubefort.model.settings.cluster import Cluster, Proxy
 from msgspec.structs import replace
 
 URL = "http://proxy.example.org:3128"
@@ -65,3 +65,28 @@ def test_file_without_a_proxy_gets_the_lines_to_add() -> None:
         inherited_proxy(options, file, {"https_proxy": URL, "no_proxy": "*.corp"}, pytest.fail)
     lines = [line for line in refusal.value.hint.splitlines() if line.startswith(" ")]
     assert yaml.safe_load(textwrap.dedent("\n".join(lines))) == {"proxy": {"httpsProxy": URL, "noProxy": ["*.corp"]}}
+
+
+def test_the_invalid_entry_of_no_proxy_is_named() -> None:
+    with pytest.raises(Refused, match="<local>"):
+        inherited_proxy(WITH_ADDONS, FILE, {"https_proxy": URL, "no_proxy": "a.example,<local>"}, pytest.fail)
+
+
+def test_existing_cluster_is_compared_with_the_proxy_without_its_login() -> None:
+    cluster = Cluster("v1.36.8", proxy=Proxy(https_proxy=URL))
+    assert unused_proxy_warning(cluster, {}) is None
+    assert unused_proxy_warning(cluster, {"https_proxy": "http://bob:s3cret@proxy.example.org:3128/"}) is None
+    warning = unused_proxy_warning(cluster, {"https_proxy": "bob:s3cret://@other:1"})
+    assert warning is not None
+    assert "httpsProxy: http://other:1" in warning
+    assert "s3cret" not in warning
+
+
+@pytest.mark.parametrize("name", ["no_proxy", "NO_PROXY"])
+def test_the_command_for_kubectl_exempts_the_api(name: str) -> None:
+    cluster = Cluster("v1.36.8", endpoint="192.0.2.100:6443")
+    assert kubectl_warning(cluster, {}) is None
+    warning = kubectl_warning(cluster, {"https_proxy": URL, name: ".corp"})
+    assert warning is not None
+    assert warning.endswith(f'export {name}="${name},192.0.2.100"')
+    assert kubectl_warning(cluster, {"https_proxy": URL, name: ".corp,192.0.2.100"}) is None
