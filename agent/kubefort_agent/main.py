@@ -45,8 +45,11 @@ COMMANDS = {
 def parser() -> argparse.ArgumentParser:
     """Build the argument parser."""
     main_parser = argparse.ArgumentParser(
-        prog="kubefort-agent", description="Keep this host in the desired state that the Kubefort coordinator sends."
+        prog="kubefort-agent",
+        description="Keep this host in the desired state that the Kubefort coordinator sends. "
+        "To operate the cluster, use kfctl.",
     )
+    main_parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}", help=argparse.SUPPRESS)
     main_parser.add_argument(
         "--log-level",
         default="info",
@@ -59,7 +62,7 @@ def parser() -> argparse.ArgumentParser:
         command = commands.add_parser(name, help=summary, description=f"{summary} {details}")
         if name == "support":
             command.add_argument("--since", type=float, default=0.0, help="Unix time of the oldest log lines.")
-            command.add_argument("--tail", type=int, default=5000, help="Largest number of lines of each log.")
+            command.add_argument("--tail", type=int, default=5000, help="Maximum number of lines of each log.")
         if name == "wait-for-disks":
             services = ("agent", "coordinator", "containerd", "docker", "etcd", "kubelet")
             command.add_argument("service", choices=services, metavar="SERVICE", help="One of %(choices)s.")

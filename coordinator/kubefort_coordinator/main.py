@@ -16,6 +16,7 @@ from pathlib import Path
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 import msgspec
+from kubefort import __version__
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.operations.restore import RestorePlan, RestoreRequest, StoredState
@@ -55,6 +56,7 @@ def parser() -> argparse.ArgumentParser:
         description="Store the desired state of a Kubefort cluster and roll out changes to its hosts. "
         "systemd and kfctl run these commands for you.",
     )
+    main_parser.add_argument("--version", action="version", version=f"%(prog)s {__version__}", help=argparse.SUPPRESS)
     main_parser.add_argument(
         "--state-dir",
         type=Path,
@@ -147,11 +149,13 @@ def _add_outage_commands(add_command: _AddCommand) -> None:
     """Add the commands that work while no coordinator is the leader."""
     add_command("snapshots", "List the etcd snapshots in this host's copy of the state.", "The output is JSON.")
 
-    add_command("etcd-status", "Ask the etcd members for their status without a leader.", "The output is JSON.")
+    add_command("etcd-status", "Show etcd's status while no coordinator is the leader.", "The output is JSON.")
 
-    add_command("etcd-space", "Find out what fills etcd without a leader.", "The output is JSON.")
+    add_command("etcd-space", "Show what fills etcd while no coordinator is the leader.", "The output is JSON.")
 
-    command = add_command("power", "Read a host's BMC while no coordinator is the leader.", "The output is JSON.")
+    command = add_command(
+        "power", "Show whether a host is powered on while no coordinator is the leader.", "The output is JSON."
+    )
     command.add_argument("host", metavar="HOST", help="Name of the host.")
     command.add_argument("--on", action="store_true", help="Also power the host on.")
     command.add_argument("--force", action="store_true", help="Power on a fenced host that may still have pods.")
@@ -162,7 +166,7 @@ def _add_address_option(command: argparse.ArgumentParser) -> None:
 
 
 def _add_trust_option(command: argparse.ArgumentParser) -> None:
-    text = "Accept only a backup with this fleet CA. Can be repeated."
+    text = "Accept only a backup whose coordinator CA certificate has this hash. Can be repeated."
     command.add_argument("--ca-cert-hash", action="append", default=[], dest="trusted", metavar="HASH", help=text)
 
 

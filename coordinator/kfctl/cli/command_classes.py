@@ -76,7 +76,7 @@ class KfctlCommand(click.Command):
             advice = _advice_for(ctx, error)
             if advice is None:
                 raise
-            # For an unknown option, format_message would add click's own guesses.
+            # For an unknown option, format_message would add click's own guesses, such as --yes for --nodes.
             message = error.message if isinstance(error, click.NoSuchOption) else error.format_message()
             raise _with_advice(ctx, message, advice) from error
 

@@ -24,7 +24,12 @@ SYNONYMS = {
     "defrag": ("defragment", "compact"),
     "validate": ("lint",),
     "log": ("journal", "dmesg"),
-    "pod": ("po", "deployment", "deploy", "service", "svc", "namespace", "ns", "secret", "exec", "top", "all"),
+    "poweroff": ("halt",),
+    "component": ("kubelet", "containerd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "haproxy"),
+    "pod": (
+        *("po", "deployment", "deploy", "daemonset", "ds", "statefulset", "sts", "svc", "namespace", "ns"),
+        *("secret", "configmap", "cm", "pvc", "pv", "ingress", "exec", "top", "scale", "all"),
+    ),
 }
 """A word → the other words that mean the same. Nouns are singular."""
 
@@ -33,6 +38,9 @@ VERSION = "VERSION"
 
 _UPGRADE = ("upgrade plan VERSION", "upgrade apply VERSION")
 _ADD_HOST = ("token create", "join")
+_STOP_HOST = ("node drain HOST", "node power off HOST")
+_RESTART_HOST = ("node reboot HOST", "node power cycle HOST")
+_REMOVE_MEMBER = ("etcd rebuild HOST", "node remove HOST")
 _SNAPSHOT = ("etcd snapshot save", "backup FILE")
 COMMANDS = {
     "node list": ("nodes", "nodes HOST -o json", "doctor HOST"),
@@ -42,20 +50,29 @@ COMMANDS = {
     "node reset": ("node remove HOST", "reset"),
     "node restart": ("node reboot HOST", "restart COMPONENT --host HOST"),
     "node resume": ("node unpause HOST", "node uncordon HOST"),
-    "node shutdown": ("node drain HOST", "node power off HOST"),
+    "node shutdown": _STOP_HOST,
+    "node stop": _STOP_HOST,
+    "node poweroff": _STOP_HOST,
+    "node start": ("node power on HOST", "node uncordon HOST"),
+    "node undrain": ("node uncordon HOST",),
+    "node unfence": ("node power on HOST",),
+    "node unlabel": ("node label HOST KEY-",),
+    "node untaint": ("node taint HOST KEY-",),
+    "node power reset": _RESTART_HOST,
+    "node power restart": _RESTART_HOST,
+    "node power reboot": _RESTART_HOST,
     "node replace": ("node remove HOST --replace-with NEW_HOST",),
     "node upgrade": (*_UPGRADE, "node reboot HOST --update"),
     "member": ("status", "nodes --role control-plane"),
     "leave": ("node remove HOST", "reset"),
-    "uninstall": ("node remove HOST", "reset"),
     "install": ("init", "join"),
     "bootstrap": ("init",),
     "cluster create": ("init",),
     "cluster list": ("status", "config view"),
     "cluster delete": ("node remove HOST", "reset"),
-    "start": ("init", "node power on HOST"),
-    "stop": ("shutdown", "node drain HOST"),
-    "poweroff": ("shutdown", "node power off HOST"),
+    "start": ("node power on HOST", "init"),
+    "stop": (*_STOP_HOST, "shutdown"),
+    "poweroff": (*_STOP_HOST, "shutdown"),
     "reload": ("apply -f FILE", "restart COMPONENT"),
     "apply-config": ("apply -f FILE",),
     "diff": ("plan -f FILE",),
@@ -99,11 +116,15 @@ COMMANDS = {
     "config diff": ("plan -f FILE",),
     "config image": ("bundle create", "bundle list"),
     "addon": ("config edit", "config view"),
+    "addon delete": ("config edit",),
     "etcd status": ("status", "doctor"),
     "etcd member": ("status", "etcd rebuild HOST"),
     "etcd member-list": ("status",),
     "etcd alarm": ("doctor", "etcd defrag"),
-    "etcd leave": ("node remove HOST",),
+    "etcd leave": _REMOVE_MEMBER,
+    "etcd remove-member": _REMOVE_MEMBER,
+    "etcd member delete": _REMOVE_MEMBER,
+    "etcd restart": ("restart etcd",),
     "etcd backup": _SNAPSHOT,
     "etcd restore": ("restore --snapshot NAME",),
     "etcd snapshot restore": ("restore --snapshot NAME",),
@@ -122,13 +143,37 @@ COMMANDS = {
     "kubeconfig list": ("kubeconfig",),
     "kubeconfig create": ("kubeconfig", "kubeconfig --user NAME"),
 }
-"""The first words of a guess, as the keys of SYNONYMS → the commands to name. The first two match in either order."""
+"""The first words of a guess, as the keys of SYNONYMS → the commands to name, the least destructive first.
+
+The first two words match in either order.
+"""
 
 _USE_KUBECTL = "Use kubectl for pods and other Kubernetes objects. `kfctl kubeconfig` prints its configuration."
 _CONTEXTS = (
     "Each file ~/.config/kubefort/NAME.json is a context. To choose one, pass --context NAME or set KUBEFORT_CONTEXT."
 )
+_RESTART = "To restart a component, run `kfctl restart COMPONENT --host HOST`."
+_AGENT_RUNS_COMPONENTS = (
+    f"The agent keeps the components running. {_RESTART} To stop one by hand, first run `kfctl node pause HOST`."
+)
+DELETE_ADVICE = f"To remove a host from the cluster, run `kfctl node remove HOST`. {_USE_KUBECTL}"
 ADVICE = {
+    "component start": _AGENT_RUNS_COMPONENTS,
+    "component stop": _AGENT_RUNS_COMPONENTS,
+    "etcd start": _AGENT_RUNS_COMPONENTS,
+    "etcd stop": _AGENT_RUNS_COMPONENTS,
+    "enable": _AGENT_RUNS_COMPONENTS,
+    "disable": _AGENT_RUNS_COMPONENTS,
+    "service": f"To check the components, run `kfctl status`. {_RESTART} For Kubernetes Services, use kubectl.",
+    "uninstall": "To remove an add-on, run `kfctl config edit`. To remove a host from the cluster and delete its "
+    "containers and pod data, run `kfctl node remove HOST`.",
+    # `kubectl rollout undo deployment/web` must not lead to a rollback of Kubernetes.
+    "operation rollback pod": _USE_KUBECTL,
+    "operation restart pod": _USE_KUBECTL,
+    "operation status pod": _USE_KUBECTL,
+    "operation history pod": _USE_KUBECTL,
+    "operation pause pod": _USE_KUBECTL,
+    "operation resume pod": _USE_KUBECTL,
     "pod": _USE_KUBECTL,
     "pod list": _USE_KUBECTL,
     "pod create": _USE_KUBECTL,
@@ -136,6 +181,7 @@ ADVICE = {
     "kubectl": _USE_KUBECTL,
     "context": _CONTEXTS,
     "context list": _CONTEXTS,
+    "context delete": _CONTEXTS,
     "config context": _CONTEXTS,
     "config use-context": _CONTEXTS,
     "config get-context": _CONTEXTS,
@@ -146,6 +192,7 @@ ADVICE = {
 EXTRA_ARGUMENTS = {
     "init": "To use a cluster.yaml, run `kfctl init --config FILE`.",
     "plan": "To preview a cluster.yaml, run `kfctl plan -f FILE`.",
+    "kubeconfig": "The command prints the kubeconfig. To save it, run `kfctl kubeconfig > FILE`.",
     "logs": "To choose a host, run `kfctl logs COMPONENT --host HOST`.",
     "restart": "To choose a host, run `kfctl restart COMPONENT --host HOST`.",
     "reset": "This command cleans up the host that it runs on. For another host, run `kfctl node remove HOST`.",
@@ -180,7 +227,7 @@ RENAMED_OPTIONS = {
     "--watch": ("--follow",),
     "--follow": ("--watch",),
     "--delete-local-data": ("--delete-emptydir-data",),
-    "--force": ("--delete-unmanaged-pods", "--yes"),
+    "--force": ("--yes",),
 }
 """Another tool's option → kfctl's options for the same purpose. The first that the command has is named."""
 
@@ -205,6 +252,9 @@ OPTION_ADVICE = {
     "token create --print-join-command": "Omit this option: `kfctl token create` always prints the join command.",
     "join --discovery-token-unsafe-skip-ca-verification": "A host always verifies the coordinator. Pass "
     "--ca-cert-hash, as in the command that `kfctl token create` prints.",
+    "reset -f": "To skip the confirmation prompt, pass --yes.",
+    "logs -u": "Pass the component as an argument: `kfctl logs COMPONENT`.",
+    "node drain --force": "To also evict pods that have no controller, pass --delete-unmanaged-pods.",
     "node drain --grace-period": "Each pod gets its own grace period. To limit the wait, pass --drain-timeout.",
     "node drain --ignore-daemonsets": _NOT_NEEDED,
     "node remove --ignore-daemonsets": _NOT_NEEDED,

@@ -6,6 +6,7 @@ import copy
 import re
 import sys
 from collections.abc import Callable, Coroutine
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
@@ -75,11 +76,22 @@ class Names(Parameter):
         return tuple(part.strip() for part in str(value).split(",") if part.strip())
 
 
+def _one_cluster_file(ctx: click.Context, _option: click.Parameter, files: tuple[Path, ...]) -> Path | None:
+    """Return the only file, or None. Click alone would ignore all but the last, and take a flag for a file."""
+    if not files or ctx.resilient_parsing:
+        return None
+    if len(files) > 1:
+        raise click.BadParameter(f"found {len(files)} files, expected one cluster.yaml")
+    if re.fullmatch("--?[a-z][a-z-]*", str(files[0])):
+        raise click.BadParameter(f"found the option {files[0]}, expected a cluster.yaml; -f means file, not force")
+    return files[0]
+
+
 class ClusterFileOption(click.Option):
     """The option for a cluster.yaml. It accepts kubectl's and kubeadm's spellings, and shows only the declared ones."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
+        super().__init__(*args, multiple=True, callback=_one_cluster_file, **kwargs)
         self._declared = list(self.opts)
         self.opts += [flag for flag in ("-f", "--file", "--filename", "--config") if flag not in self._declared]
 

@@ -11,6 +11,7 @@ import click
 from kfctl.cli import guesses
 
 _MAX_WORDS = 3  # the longest command, such as `etcd snapshot save`
+_HOST_FLAGS = ("--host", "--node", "--nodes", "-n")
 _TYPO_SIMILARITY = 0.74  # admits two swapped letters in a word of four
 
 
@@ -37,6 +38,9 @@ def for_command(ctx: click.Context, arguments: Sequence[str]) -> str:
             return _listing(guesses.COMMANDS[key], commands)
 
     matches = _best_matches(words, group, commands)
+    # Several matches mean that none of them has the noun, as in `delete crd`. None of them may be what was meant.
+    if words[:1] == ["delete"] and len(matches) > 1:
+        return guesses.DELETE_ADVICE
     # A synonym must not hide the command that was typed by its real name: `add` and `save` both mean "create".
     exact_matches = [name for name in matches if name.split()[-1] in typed]
     if matches:
@@ -67,12 +71,15 @@ def for_subcommand_of_plain_command(ctx: click.Context, word: str) -> str | None
     return None
 
 
-def for_option(ctx: click.Context, flag: str) -> str | None:
-    """Return advice for an option that the context's command lacks, or None if there is none."""
-    advice = guesses.OPTION_ADVICE.get(" ".join([*path_of(ctx), flag]))
+def for_option(ctx: click.Context, flag: str) -> str:
+    """Return advice for an option that the context's command lacks."""
+    command = " ".join(path_of(ctx))
+    advice = guesses.OPTION_ADVICE.get(f"{command} {flag}".strip())
     if advice is not None:
         return advice
-    if flag == "--kubeconfig":
+    if flag in _HOST_FLAGS and command in ("reset", "shutdown"):  # without the flag, they would hit other hosts
+        return guesses.EXTRA_ARGUMENTS[command]
+    if flag in ("--kubeconfig", "--talosconfig"):
         return guesses.KUBECONFIG_ADVICE
 
     options = {}
@@ -87,8 +94,12 @@ def for_option(ctx: click.Context, flag: str) -> str | None:
 
     if isinstance(ctx.command, click.Group):
         return f"Put options after the command. To list the commands, run `{ctx.command_path} --help`."
+    return _for_argument_given_as_option(ctx, flag) or f"To list the options, run `{ctx.command_path} --help`."
+
+
+def _for_argument_given_as_option(ctx: click.Context, flag: str) -> str | None:
     usage = " ".join(ctx.command.collect_usage_pieces(ctx))
-    if flag in ("--host", "--node", "--nodes", "-n") and "HOST" in usage:
+    if flag in _HOST_FLAGS and "HOST" in usage:
         return f"Pass the host as an argument: {ctx.command_path} {usage}"
     if flag in ("-f", "--file") and re.search("FILE|DIR|BACKUP", usage):
         return f"Pass the path as an argument: {ctx.command_path} {usage}"
@@ -113,7 +124,7 @@ def _standard_word(word: str) -> str:
     """Return the one spelling that a word shares with its plural and its synonyms."""
     if re.fullmatch(r"v?\d+\.\d+(\.\d+)?", word):
         return guesses.VERSION
-    word = word.lower()
+    word = word.lower().partition("/")[0]  # kubectl takes KIND/NAME
     singular = word if word.endswith(("ss", "us")) else word.removesuffix("s")
     for standard, synonyms in guesses.SYNONYMS.items():
         if word in synonyms or singular in synonyms:
@@ -131,7 +142,9 @@ def _without_typo(word: str, vocabulary: set[str]) -> str:
     standard = _standard_word(word)
     if standard in vocabulary or word in vocabulary:
         return standard
-    similar = difflib.get_close_matches(word.lower(), vocabulary, n=1, cutoff=_TYPO_SIMILARITY)
+    # Another first letter makes another word, often the opposite: "unfence" is no typo of "fence".
+    candidates = [known for known in vocabulary if known[0] == word[:1].lower()]
+    similar = difflib.get_close_matches(word.lower(), candidates, n=1, cutoff=_TYPO_SIMILARITY)
     return _standard_word(similar[0]) if similar else standard
 
 
@@ -153,15 +166,19 @@ def _best_matches(words: list[str], group: list[str], commands: Mapping[str, cli
         standard_parts = [_standard_word(part) for part in parts]
         if standard_parts[-1] not in words[len(group) :]:
             continue
-        # `token remove` must not lead to `node remove`, but `node logs` may lead to `logs`.
-        is_in_another_group = len(parts) > 1 and parts[: len(group)] != group
-        if is_in_another_group:
+        # `node logs` may lead to `logs`, but not `token remove` to `node remove`, nor `etcd reset` to `reset`.
+        is_outside_group = parts[: len(group)] != group
+        if is_outside_group and (len(parts) > 1 or _makes_changes(commands[name])):
             continue
         shared = len(set(standard_parts) & set(words))
         missing = len(parts) - shared
         scores[name] = (shared, missing == 0)
     best_score = max(scores.values(), default=None)
     return [name for name, score in scores.items() if score == best_score]
+
+
+def _makes_changes(command: click.Command) -> bool:
+    return any(parameter.name == "dry_run" for parameter in command.params)  # see options.mutating
 
 
 def _listing(lines: Sequence[str], commands: Mapping[str, click.Command]) -> str:

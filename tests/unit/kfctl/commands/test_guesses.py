@@ -107,6 +107,43 @@ def test_usage_error_names_what_works(line: str, named: str) -> None:
     assert named in result.stderr.rpartition("\n\n")[2]
 
 
+@pytest.mark.parametrize(
+    ("line", "harmful"),
+    [
+        ("stop kubelet", "kfctl shutdown"),
+        ("stop etcd", "kfctl shutdown"),
+        ("start kubelet", "kfctl init"),
+        ("delete crd web", "snapshot delete"),
+        ("remove addon cilium", "node remove"),
+        ("uninstall cilium", "kfctl reset"),
+        ("etcd reset", "kfctl reset"),
+        ("node power reset w1", "kfctl reset"),
+        ("preset", "kfctl reset"),
+        ("node unfence w1", "node fence"),
+        ("node undrain w1", "node drain"),
+        ("rollout undo deployment/web", "upgrade rollback"),
+        ("reset --nodes w1", "--yes"),
+        ("shutdown --nodes w1", "--yes"),
+        ("node power off w1 --nodes w2", "--yes"),
+        ("upgrade apply v1.36 --force", "--delete-unmanaged-pods"),
+    ],
+)
+def test_advice_is_not_more_destructive_than_the_guess(line: str, harmful: str) -> None:
+    result = run(line)
+    assert result.exit_code == 2
+    assert harmful not in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [("init -f --dry-run", "not force"), ("adopt -f -y", "not force"), ("apply -f a.yaml -f b.yaml", "2 files")],
+)
+def test_cluster_file_is_one_file_and_no_flag(line: str, named: str) -> None:
+    result = run(line)
+    assert result.exit_code == 2
+    assert named in result.stderr
+
+
 def test_every_suggestion_names_a_command_and_flags_that_exist() -> None:
     lines = [line for lines in guesses.COMMANDS.values() for line in lines]
     for table in (guesses.ADVICE, guesses.EXTRA_ARGUMENTS, guesses.OPTION_ADVICE):
