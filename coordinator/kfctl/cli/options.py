@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import re
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
@@ -90,8 +90,8 @@ def _one_cluster_file(ctx: click.Context, _option: click.Parameter, files: tuple
 class ClusterFileOption(click.Option):
     """The option for a cluster.yaml. It accepts kubectl's and kubeadm's spellings, and shows only the declared ones."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, multiple=True, callback=_one_cluster_file, **kwargs)
+    def __init__(self, flags: Sequence[str], **kwargs: Any) -> None:
+        super().__init__(flags, multiple=True, callback=_one_cluster_file, **kwargs)
         self._declared = list(self.opts)
         self.opts += [flag for flag in ("-f", "--file", "--filename", "--config") if flag not in self._declared]
 
