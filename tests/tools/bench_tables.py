@@ -22,6 +22,8 @@ ASSUMPTIONS = {
         "kubeadm mostly waits for timers, so Kubefort's lead shrinks on slow CPUs."
     ),
     "dead-host": (
+        "The host that leads everything holds the virtual IP, and leads etcd, the controller managers and "
+        "Kubefort's coordinators. "
         "Two control-plane hosts die three times each, and their medians count. The other hosts die once. "
         "kubeadm's CoreDNS pods are first spread by hand."
     ),
@@ -98,14 +100,14 @@ ROWS = (
         "Minor upgrade of five hosts under load",
         (Figure("ours", " s"),),
         Figure("peer", " s"),
-        "Time to upgrade five hosts",
+        "Time for a minor Kubernetes upgrade of five hosts",
     ),
     Row(
         "upgrade",
         "Failed requests to the API, DNS and a Service during a minor upgrade",
         (Figure("failed_requests", goal=0, of="ours_requests"),),
         Figure("peer_failed_requests", of="peer_requests"),
-        "Failed requests during an upgrade",
+        "Failed API, DNS and Service requests during an upgrade",
     ),
     Row(
         "dead-host",
@@ -157,7 +159,7 @@ ROWS = (
         "Idle memory: the largest agent; the largest coordinator",
         tuple(Figure(key, " MB", IDLE[key]) for key in ("largest_agent_rss_mb", "coordinator_rss_mb")),
         "Runs neither",
-        "Idle memory of the agent; the coordinator",
+        "Idle memory of Kubefort's agent; of its coordinator",
     ),
     Row(
         "idle",
