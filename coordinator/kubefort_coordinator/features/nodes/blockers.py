@@ -241,7 +241,7 @@ async def _forecast(
             view = await reader.with_placement(api, await reader.read_pods(api))
             if kind is not None and plan.gate is not None:
                 waits = await pods_gate.left_by_stopped_rollout(coordinator, view, kind, plan.gate)
-                effect = "a health gate will stop the rollout, because of the hosts that the last attempt has changed"
+                effect = "a health gate may stop the rollout, because of the hosts that the last attempt has changed"
                 lines += first_lines([f"{effect}: it waits for {wait}" for wait in waits], SHOWN)
             batches = forecast.predict(view, plan, coordinator.clock())
             # One batch at a time, because the timeout cannot interrupt a thread.
