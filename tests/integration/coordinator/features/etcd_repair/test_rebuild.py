@@ -289,12 +289,16 @@ async def test_a_member_that_missed_the_defragmentation_is_not_left_full_for_an_
     hosts.runner.begin("defragment-etcd", DefragmentEtcdArguments())
     await eventually(partial(hosts.ended, "succeeded"), seconds=120)
     await hosts.fill()
+    # The members' free pages differ by chance, and by megabytes. Without a compaction, this leaves them equally large.
+    async with coordinator.etcd() as client:
+        for endpoint in client.endpoints:
+            await client.defragment(endpoint, 60)
     later = coordinator.clock() + 120
     monkeypatch.setattr(coordinator, "clock", lambda: later)
 
     async def alarmed() -> None:
         assert not all(view.healthy for view in etcd_repair.reported(coordinator).values())
-        assert await etcd_repair.needs_defragmentation(coordinator) is None  # once all members have filled up again
+        assert await etcd_repair.needs_defragmentation(coordinator) is None  # no member is larger than the others
 
     await eventually(alarmed)
     async with coordinator.etcd() as client:
