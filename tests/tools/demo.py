@@ -48,15 +48,15 @@ def _five_hosts(steps: Steps) -> Operator:
 
 
 def _one_host(steps: Steps) -> Operator:
-    """Build a cluster of one host with a Service."""
+    """Build a cluster of one host with a Service. Like the one in the README, it has no virtual IP."""
     with steps.step("start 1 host"):
-        operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 1, 0)
+        operator = Operator.with_hosts(Lab(LAB), "trixie", VERSION, 1, 0, with_vip=False)
     operator.steps = steps
     services.configure(operator, 20)
     operator.install()
     arguments = ["--control-plane-workloads"]
     if SLOWDOWN > 1:
-        operator.settings["components"] = emulation.components()
+        operator.settings.update(emulation.nested_settings())
         operator.first.write(CLUSTER_FILE, operator.cluster_file())
         arguments.append(f"--config={CLUSTER_FILE}")
     operator.init(*arguments)
@@ -85,9 +85,10 @@ def up(hosts: int) -> None:
         address = services.address_of(operator)
         services.wait_for_page(operator, address)
     shape = "one host" if hosts == 1 else "3 control-plane hosts and 2 workers"
+    endpoint = operator.vip or operator.first.address
     print(
         f"\nThe cluster is running: Kubernetes {VERSION} on {shape}.\n"
-        f"The API server is at https://{operator.vip}:6443.\n\n"
+        f"The API server is at https://{endpoint}:6443.\n\n"
         "To explore it, open a shell on the first host:\n"
         f"  make lab-ssh LAB={LAB} HOST=cp1\n"
         "  kfctl status\n"
