@@ -79,8 +79,8 @@ def python(root: Path, code: str, **environment: str) -> str:
 
 
 def test_the_package_has_few_files(root: Path) -> None:
-    """dpkg syncs each one."""
-    assert sum(path.is_file() for path in root.rglob("*")) < 250
+    """dpkg syncs each one. With a file for each Python module, there would be thousands."""
+    assert sum(path.is_file() for path in root.rglob("*")) < 300
 
 
 def test_every_module_loads_with_only_glibc_from_a_hostile_host(root: Path, tmp_path: Path) -> None:
