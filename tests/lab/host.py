@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import ClassVar, Protocol
 
 from tests.lab.paths import cache
-from tests.lab.shell import SLOWDOWN, CommandError, CommandResult, LabError, run, run_coded
+from tests.lab.shell import CommandError, CommandResult, LabError, run, run_coded
 
 ENVIRONMENT = {
     "PATH": "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -73,7 +73,7 @@ class Host(ABC):
     @property
     def time_factor(self) -> float:
         """The factor by which this host extends every timeout that it is given: above 1 for an emulated CPU."""
-        return SLOWDOWN
+        return 1.0
 
     # -- what each kind of host implements
 
@@ -305,7 +305,7 @@ class Host(ABC):
 
 def _run_with_input(descriptor: int, argv: Sequence[str | Path]) -> None:
     result = subprocess.run(
-        argv, stdin=descriptor, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, timeout=600 * SLOWDOWN, check=False
+        argv, stdin=descriptor, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, timeout=600, check=False
     )
     if result.returncode != 0:
         raise CommandError([str(word) for word in argv], result.returncode, result.stderr.decode(errors="replace"))

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterable
 from pathlib import Path
 
+from tests.lab import machine
 from tests.lab.paths import cache, locked
 from tests.lab.shell import CommandError, LabError, run, say
 
@@ -24,6 +25,7 @@ KERNEL_ARGUMENTS = (
     "norandmaps",  # QEMU reuses translated code only at the same address: processes start three times as fast
     *("no_timer_check", "tsc=reliable", "nowatchdog"),  # a busy machine stalls its guests
 )
+FAKETIME_LIBRARY = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1"
 PROBE_SECONDS = 20
 PROBE_WORD = "user-space-runs"
 
@@ -34,6 +36,17 @@ def boot_arguments(accelerator: str, image: Path, drive: str, *kernel_arguments:
     command += ["-kernel", str(image / "vmlinuz"), "-append", " ".join((*KERNEL_ARGUMENTS, *kernel_arguments))]
     command += ["-drive", f"if=none,id=root,{drive}", "-device", "nvme,drive=root,serial=root"]
     return command
+
+
+def with_slow_clock(command: list[str], factor: int) -> list[str]:
+    """Return a QEMU command whose guest's clocks and timers run `factor` times slower than real time.
+
+    QEMU derives its timers from the machine's clock, which libfaketime slows down for it. The guest's kernel calibrates
+    the CPU's time stamp counter against those timers.
+    """
+    with locked("machine"):
+        machine.install({FAKETIME_LIBRARY: "libfaketime"})
+    return ["env", f"LD_PRELOAD={FAKETIME_LIBRARY}", f"FAKETIME=+0 x{1 / factor}", *command]
 
 
 def accelerator(image: Path) -> str:

@@ -11,10 +11,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-SLOWDOWN_VARIABLE = "KUBEFORT_LAB_SLOWDOWN"
-SLOWDOWN = float(os.environ.get(SLOWDOWN_VARIABLE) or 1)
-"""The factor by which a lab that itself runs on an emulated CPU extends its timeouts, and polls less often."""
-
 
 class LabError(Exception):
     """A lab requirement is missing, or a condition was not met in time."""
@@ -69,7 +65,7 @@ def run_coded(
             input=stdin,
             stdin=subprocess.DEVNULL if stdin is None else None,
             capture_output=True,
-            timeout=timeout * SLOWDOWN,
+            timeout=timeout,
             env={**os.environ, "LC_ALL": "C.UTF-8", **(env or {})},
             cwd=cwd,
             check=False,
@@ -125,9 +121,8 @@ def step(title: str) -> Iterator[None]:
 def until(description: str, condition: object, timeout: float, interval: float = 0.1) -> None:
     """Poll the callable `condition` until it is true. After `timeout` seconds, raise LabError with `description`."""
     assert callable(condition)
-    timeout *= SLOWDOWN
     deadline = time.monotonic() + timeout
     while not condition():
         if time.monotonic() > deadline:
             raise LabError(f"timed out after {timeout:.0f} s waiting for: {description}")
-        time.sleep(interval * SLOWDOWN)
+        time.sleep(interval)

@@ -95,12 +95,23 @@ class VirtualMachine(Host):
     def remove(self) -> None:
         self.kill()
         self.wait_off()
-        for suffix in ("disk", "swap", "seed", "console", "pid"):
+        for suffix in ("disk", "swap", "seed", "console", "pid", "clock"):
             self._file(suffix).unlink(missing_ok=True)
         self._socket("qmp").unlink(missing_ok=True)
 
     def allow_realtime(self, *units: str) -> None:
         """Do nothing: a host with its own kernel has the whole real-time budget."""
+
+    def slow_down_clock(self, factor: int) -> None:
+        """Reboot with a clock that runs `factor` times slower than real time.
+
+        To the guest, its CPU is then that much faster, so its timeouts hold under emulation, and its periodic work
+        leaves time for the rest. Use it only for a host that works alone: it falls behind the clocks of all others.
+        """
+        self.stop()
+        self._file("clock").write_text(f"{factor}\n")
+        self.start()
+        self.wait_boot()
 
     # -- commands
 
@@ -149,7 +160,10 @@ class VirtualMachine(Host):
         self._socket("ssh").unlink(missing_ok=True)
         with self.console.open("ab") as console:
             console.write(POWER_ON)
-        run(*self._qemu_command())
+        command = self._qemu_command()
+        if self._file("clock").exists():  # see slow_down_clock
+            command = qemu.with_slow_clock(command, int(self._file("clock").read_text()))
+        run(*command)
         run("ip", "link", "set", self.cable(), "master", network.bridge_name(self.address), "up")
 
     def _qemu_command(self) -> list[str]:

@@ -8,9 +8,9 @@ from contextlib import contextmanager, redirect_stdout
 
 from tests.lab import Lab, bundle, proxy
 from tests.lab.artifacts import CURRENT
-from tests.lab.shell import SLOWDOWN, LabError
-from tests.support.cluster import blackout, checks, dead_host, emulation, services
-from tests.support.cluster.operator import CLUSTER_FILE, Operator
+from tests.lab.shell import LabError
+from tests.support.cluster import blackout, checks, dead_host, services
+from tests.support.cluster.operator import Operator
 from tests.support.cluster.steps import Steps
 
 LAB = "demo"
@@ -54,12 +54,7 @@ def _one_host(steps: Steps) -> Operator:
     operator.steps = steps
     services.configure(operator, 20)
     operator.install()
-    arguments = ["--control-plane-workloads"]
-    if SLOWDOWN > 1:
-        operator.settings.update(emulation.nested_settings())
-        operator.first.write(CLUSTER_FILE, operator.cluster_file())
-        arguments.append(f"--config={CLUSTER_FILE}")
-    operator.init(*arguments)
+    operator.init("--control-plane-workloads")
     _check(operator)
     with steps.step("start a Service"):
         services.publish(operator)

@@ -23,19 +23,3 @@ def components() -> dict[str, object]:
         "kube-controller-manager": NO_ELECTION | slow_probes("kube-controller-manager"),
         "kube-scheduler": NO_ELECTION | slow_probes("kube-scheduler"),
     }
-
-
-def nested_settings() -> dict[str, object]:
-    """Return the settings of cluster.yaml for a container host in an emulated machine, which is slower still."""
-    patient_health_checks = {"etcd-healthcheck-timeout": "30s", "etcd-readycheck-timeout": "30s"}
-    api_server = slow_probes("kube-apiserver", resources={"requests": {"cpu": "800m"}})
-    # A node that misses its heartbeats loses its CoreDNS pods, and their replacement adds to the load.
-    manager_flags = {"leader-elect": "false", "node-monitor-grace-period": "10m"}
-    changed = {
-        # With its default request, etcd gets an eighth of the CPU time of the API server, which waits for it.
-        "etcd": slow_probes("etcd", resources={"requests": {"cpu": "400m"}}),
-        "kube-apiserver": api_server | {"extraArgs": patient_health_checks},
-        "kube-controller-manager": slow_probes("kube-controller-manager") | {"extraArgs": manager_flags},
-    }
-    # The test restore of a scheduled snapshot runs a second etcd for two minutes.
-    return {"components": components() | changed, "etcdSnapshots": {"intervalHours": 0}}
