@@ -25,6 +25,8 @@ from tests.lab.shell import LabError, run, run_coded, until
 MEMORY_MIB = 3072
 SWAP_MIB = 256
 EMULATION_TIME_FACTOR = 5.0
+CLOCK_SLOWDOWN = 8
+"""An emulated CPU is about 15 times slower than a real one. In real time, a control plane alone overloads it."""
 SOCKETS = Path("/run/kubefort-lab")
 """Not in the lab's cache: the path of a Unix socket is limited to 107 bytes."""
 
@@ -95,23 +97,23 @@ class VirtualMachine(Host):
     def remove(self) -> None:
         self.kill()
         self.wait_off()
-        for suffix in ("disk", "swap", "seed", "console", "pid", "clock"):
+        for suffix in ("disk", "swap", "seed", "console", "pid", "slow-clock"):
             self._file(suffix).unlink(missing_ok=True)
         self._socket("qmp").unlink(missing_ok=True)
 
     def allow_realtime(self, *units: str) -> None:
         """Do nothing: a host with its own kernel has the whole real-time budget."""
 
-    def slow_down_clock(self, factor: int) -> None:
-        """Reboot with a clock that runs `factor` times slower than real time.
+    def slow_down_clock(self) -> None:
+        """If the CPU is emulated, reboot with a clock that runs CLOCK_SLOWDOWN times slower than real time.
 
         To the guest, its CPU is then that much faster, so its timeouts hold under emulation, and its periodic work
         leaves time for the rest. Use it only for a host that works alone: it falls behind the clocks of all others.
         """
-        self.stop()
-        self._file("clock").write_text(f"{factor}\n")
-        self.start()
-        self.wait_boot()
+        if self.accelerator == "kvm":
+            return
+        self._file("slow-clock").touch()
+        self.reboot()
 
     # -- commands
 
@@ -161,8 +163,8 @@ class VirtualMachine(Host):
         with self.console.open("ab") as console:
             console.write(POWER_ON)
         command = self._qemu_command()
-        if self._file("clock").exists():  # see slow_down_clock
-            command = qemu.with_slow_clock(command, int(self._file("clock").read_text()))
+        if self._file("slow-clock").exists():  # see slow_down_clock
+            command = qemu.with_slow_clock(command, CLOCK_SLOWDOWN)
         run(*command)
         run("ip", "link", "set", self.cable(), "master", network.bridge_name(self.address), "up")
 

@@ -19,9 +19,6 @@ from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.timeout(9000)
 
-CLOCK_SLOWDOWN = 8
-"""An emulated CPU is 15 to 25 times slower than a real one. In real time, a control plane alone overloads it."""
-
 
 def test_the_demo_runs_to_its_end(lab: Lab, tmp_path: Path) -> None:
     """Run `make demo HOSTS=1` from its last step on. The machine has no internet access, so it gets what is built."""
@@ -32,8 +29,7 @@ def test_the_demo_runs_to_its_end(lab: Lab, tmp_path: Path) -> None:
     built = bundle.ensure(artifacts.CURRENT)
     vm.put(built, f"/root/.cache/kubefort-lab/{built.relative_to(cache())}")
     assert isinstance(vm, VirtualMachine)
-    if vm.accelerator != "kvm":
-        vm.slow_down_clock(CLOCK_SLOWDOWN)
+    vm.slow_down_clock()
 
     demo = "python3 -m tests.tools.demo"
     code, output = vm.run_coded("sh", "-c", f"{demo} up 1 2>/root/demo.log", env=VARIABLES, check=False, timeout=1400)

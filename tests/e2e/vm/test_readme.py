@@ -13,6 +13,7 @@ import pytest
 
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
+from tests.lab.vm import VirtualMachine
 from tests.support.cluster import checks, kernel, sites
 from tests.support.cluster.bare_host import PURGE
 from tests.support.cluster.operator import Operator, package
@@ -65,6 +66,8 @@ def test_the_commands_for_one_host(lab: Lab, kind: str, tmp_path: Path) -> None:
     operator = Operator(lab, "trixie", CURRENT, [host], [])
     minor_version = CURRENT.rpartition(".")[0]
     with sites.serving_sites(host, CURRENT, tmp_path) as served:
+        if isinstance(host, VirtualMachine):
+            host.slow_down_clock()  # only now, or the sites' certificate would be in the host's future
         for command in commands:
             with operator.steps.step(command):
                 print(after_su(host, command.replace("kfctl init", f"kfctl init --kubernetes-version {minor_version}")))

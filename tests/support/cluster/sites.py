@@ -29,7 +29,6 @@ DEBIAN = "deb.debian.org"
 FILE_SITES = ("dl.k8s.io", "github.com", "get.helm.sh")
 REGISTRIES = ("registry.k8s.io", "registry-1.docker.io")
 NAMES = (DEBIAN, *FILE_SITES, *REGISTRIES)
-ELECTED = ("kube-controller-manager", "kube-scheduler")
 PAGE = "Welcome to the lab's nginx"
 """What the image `nginx` serves. It is busybox's httpd."""
 
@@ -86,7 +85,7 @@ def serving_sites(host: Host, version: str, directory: Path) -> Iterator[Sites]:
     keys = _certificate(directory)
     built = bundle.ensure(version)
     with docker_registry(directory, directory / "storage") as registry_url:
-        references = _push_images(registry_url, built, directory, is_emulated=host.time_factor > 1)
+        references = _push_images(registry_url, built, directory)
         sites = Sites(_releases(built, references), _apt_source(host), registry_url)
         host.put(keys.certificate, "/usr/local/share/ca-certificates/lab.crt", 0o644)
         host.run("update-ca-certificates", timeout=180)
@@ -152,45 +151,35 @@ def _releases(built: Path, references: list[str]) -> dict[str, bytes]:
     return mirror.releases(manifest["kubernetesVersion"], manifest["etcdVersion"], "amd64", binaries)
 
 
-def _push_images(registry_url: str, built: Path, directory: Path, *, is_emulated: bool) -> list[str]:
+def _push_images(registry_url: str, built: Path, directory: Path) -> list[str]:
     """Push the images of the lab's bundle in `built`, and `nginx`. Return the references of Kubernetes' own."""
-    busybox = built / "images/busybox.tar"
     references = []
     for artifact in json.loads((built / "manifest.json").read_text())["artifacts"]:
         if artifact["kind"] != "image" or artifact["ref"] == bundle.TEST_IMAGE:
             continue
-        name = artifact["name"]
         path = built / artifact["file"]
-        if is_emulated and name in ELECTED:
-            # See emulation.NO_ELECTION. The README has no cluster.yaml, so a script earlier in PATH adds the flag.
-            script = f'#!/bin/sh\nexec /usr/local/bin/{name} "$@" --leader-elect=false\n'
-            wrapper = f"usr/local/sbin/{name}"
-            path = _derive(directory / name, [busybox, path], [f"/{wrapper}"], {wrapper: script})
         repository, _, tag = artifact["ref"].partition("/")[2].partition(":")
         mirror.push(registry_url, repository, tag, {"amd64": mirror.read_image(path)})
         references.append(artifact["ref"])
 
-    httpd = ["/bin/httpd", "-f", "-p", "80", "-h", "/www"]
-    nginx = _derive(directory / "nginx", [busybox], httpd, {"www/index.html": PAGE})
+    nginx = _nginx(directory / "nginx", built / "images/busybox.tar")
     mirror.push(registry_url, "library/nginx", "latest", {"amd64": mirror.read_image(nginx)})
     return references
 
 
-def _derive(work: Path, bases: list[Path], entrypoint: list[str], texts: dict[str, str]) -> Path:
-    """Return the archive of an image with the layers of the archives `bases`, and these files (path → content)."""
+def _nginx(work: Path, busybox: Path) -> Path:
+    """Return the archive of an image that serves PAGE, with the layers of the archive `busybox`."""
     work.mkdir()
     layers: list[Path] = []
-    for base in bases:
-        _, contents = mirror.read_image(base)
-        for content in contents:
-            layer = work / f"layer-{len(layers)}"
-            layer.write_bytes(content)
-            layers.append(layer)
-    files = {}
-    for name, text in texts.items():
-        files[name] = work / Path(name).name
-        files[name].write_text(text)
-    image = archive.Image(f"kubefort.lab/{work.name}:1", entrypoint, files, links={}, base=layers)
+    _, contents = mirror.read_image(busybox)
+    for content in contents:
+        layer = work / f"layer-{len(layers)}"
+        layer.write_bytes(content)
+        layers.append(layer)
+    page = work / "index.html"
+    page.write_text(PAGE)
+    httpd = ["/bin/httpd", "-f", "-p", "80", "-h", "/www"]
+    image = archive.Image("kubefort.lab/nginx:1", httpd, {"www/index.html": page}, links={}, base=layers)
     archive.write(image, work / "image.tar")
     return work / "image.tar"
 
