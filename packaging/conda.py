@@ -16,7 +16,6 @@ import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import zstandard
 from kubefort.errors import KubefortError
 from kubefort.system import files
 
@@ -63,12 +62,10 @@ def unpack(pin: Pin, archive: Path, target: Path) -> tuple[Component, set[str]]:
     info: dict[str, bytes] = {}
     with zipfile.ZipFile(archive) as outer:
         for name in (name for name in outer.namelist() if name.endswith(".tar.zst")):
-            stream = zstandard.ZstdDecompressor().stream_reader(outer.open(name))
-            with stream, tarfile.open(fileobj=stream, mode="r|") as tar:
-                tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Debian 12's Python has no filters
+            with outer.open(name) as compressed, tarfile.open(fileobj=compressed, mode="r|zst") as tar:
                 for member in tar:
                     if member.name.startswith(("bin/", "lib/")):
-                        tar.extract(member, target)
+                        tar.extract(member, target, filter="tar")
                     elif member.isfile() and DESCRIPTION.search(member.name) and (file := tar.extractfile(member)):
                         info[member.name] = file.read()
     index, paths = json.loads(info.pop("info/index.json")), json.loads(info.pop("info/paths.json"))["paths"]

@@ -33,7 +33,7 @@ from sbom import Component
 
 HERE = Path(__file__).resolve().parent
 HOME = "/usr/lib/kubefort"
-PYTHON = "3.13"
+PYTHON = "3.15"
 GLIBC = (2, 28)
 """The oldest glibc that the package runs on. EL 9 has 2.34, and Ubuntu 22.04 has 2.35."""
 UNUSED = shutil.ignore_patterns(
@@ -42,7 +42,7 @@ UNUSED = shutil.ignore_patterns(
     *("_test*", "*_test.*", "xx*", "_xx*", "_tkinter.*", "_curses*", "readline.*", "_dbm.*", "_gdbm.*", "_uuid.*"),
     *("_interp*", "_lsprof.*", "*.orig", "*.ini"),
 )
-LIBRARIES = ("bz2", "crypto", "expat", "ffi", "gcc_s", "lzma", "mpdec", "sqlite3", "ssl", "stdc++", "z")
+LIBRARIES = ("bz2", "crypto", "expat", "ffi", "gcc_s", "lzma", "mpdec", "sqlite3", "ssl", "stdc++", "z", "zstd")
 BUNDLED_CAS = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
 RECIPE = ("interpreter.py", "conda.py", "elf.py", "wheels.py", "runtime/archive.py", "runtime/sitecustomize.py")
 UNUSED_CACHE_S = 14 * 86400

@@ -41,8 +41,6 @@ def pinned(path: Path = PINS) -> dict[str, list[str]]:
 
 def wanted(entry: str) -> bool:
     """Return whether a file in a wheel is needed at run time. Tests, stubs and C sources are not."""
-    if entry.startswith("zstandard/_cffi."):  # 12 MB that only PyPy uses
-        return False
     if ".dist-info/" in entry:
         return entry.endswith(".dist-info/METADATA")
     return not (EXCLUDED_DIRECTORIES & set(PurePosixPath(entry).parts[:-1]) or entry.endswith(EXCLUDED_SUFFIXES))

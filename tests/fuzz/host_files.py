@@ -10,7 +10,7 @@ import lzma
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import zstandard
+from compression import zstd
 from kubefort.cri import api_pb2
 from kubefort.model.reports import crash_signatures
 from kubefort.system.mounts import Mounts
@@ -73,7 +73,7 @@ def _files(host: Host) -> dict[str, tuple[bytes, Callable[[Path], object]]]:
         "var/lib/cni/results/kubefort-a-eth0": (json.dumps(CNI_RESULT).encode(), cni_result),
         "layer.tar": (gzip.decompress(archive).rstrip(b"\0") + bytes(1024), layer),
         "layer.tar.gz": (gzip.compress(gzip.decompress(archive), mtime=0), layer),
-        "layer.tar.zst": (zstandard.compress(gzip.decompress(archive)), layer),
+        "layer.tar.zst": (zstd.compress(gzip.decompress(archive)), layer),
         "meta.db": (database, bolt.read),
         "etc/cni/net.d/a.conf": (b'{"name": "pods"}', lambda _: pod_networks.network(host)),
         "etc/fstab": (

@@ -12,7 +12,6 @@ import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
-import zstandard
 
 from tests.lab import download
 
@@ -36,14 +35,10 @@ def unpack(package: Package, target: Path) -> None:
         return
     with zipfile.ZipFile(archive) as outer:
         (member,) = (name for name in outer.namelist() if name.startswith("pkg-"))
-        with (
-            outer.open(member) as compressed,
-            zstandard.ZstdDecompressor().stream_reader(compressed) as stream,
-            tarfile.open(fileobj=stream, mode="r|") as tar,
-        ):
+        with outer.open(member) as compressed, tarfile.open(fileobj=compressed, mode="r|zst") as tar:
             _extract(tar, target)
 
 
 def _extract(tar: tarfile.TarFile, target: Path) -> None:
-    tar.extraction_filter = getattr(tarfile, "tar_filter", None)  # Debian 12's Python has no filters
-    tar.extractall(target, members=(member for member in tar if not member.name.startswith("info/")))
+    wanted = (member for member in tar if not member.name.startswith("info/"))
+    tar.extractall(target, members=wanted, filter="tar")

@@ -36,9 +36,7 @@ SUITES = {
     "trixie+cloud-init": ("cloud-init",),
     "trixie+selinux": ("selinux-policy-default",),
     # What the lab needs to run container hosts in the virtual machine.
-    "trixie+docker": tuple(
-        sorted({*machine.TOOLS.values(), "docker-cli", "python3-bcrypt", "python3-yaml", "python3-zstandard"})
-    ),
+    "trixie+docker": tuple(sorted({*machine.TOOLS.values(), "docker-cli"})),
 }
 """Suite, with an optional +variant -> its additional packages."""
 

@@ -188,10 +188,7 @@ def _fetch_unverified_chain(address: str, timeout: float) -> list[bytes]:
         with socket.create_connection((host.strip("[]"), int(port)), timeout) as connection:
             has_connected = True
             with context.wrap_socket(connection, server_hostname=SERVER_NAME) as tls_connection:
-                # get_unverified_chain is public only from Python 3.13 on.
-                sslobj: Any = tls_connection._sslobj  # type: ignore[attr-defined]
-                pems = [certificate.public_bytes() for certificate in sslobj.get_unverified_chain()]
-                return [bytes(ssl.PEM_cert_to_DER_cert(pem)) for pem in pems]
+                return tls_connection.get_unverified_chain()
     except (OSError, ValueError) as error:
         message = f"cannot connect to {address}: {describe(error)}"
         hint = "check the address, and run `systemctl status kubefort-coordinator` on that host"

@@ -14,9 +14,9 @@ _CANCELLATION_S = 5.0
 
 
 async def within(seconds: float, work: Awaitable[T]) -> T:
-    """Await `work` for at most `seconds`; then cancel it and raise TimeoutError (the builtin, on every Python).
+    """Await `work` for at most `seconds`; then cancel it and raise TimeoutError.
 
-    Unlike asyncio.wait_for before 3.12, a result that arrives together with the deadline is not lost.
+    Unlike asyncio.wait_for, this does not wait without end for work that ignores its cancellation.
     """
     task = asyncio.ensure_future(work)
     try:

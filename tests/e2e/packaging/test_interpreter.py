@@ -31,7 +31,7 @@ for top in ("kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl"):
         importlib.import_module(module.name)
         sys.modules.get("typing_extensions", 1) or sys.modules.pop("typing_extensions")  # kubefort-vip blocks it
 import docker, httpx, minio, oras.client, psutil, pyrage, pyroute2, requests, rich.syntax, sqlite3, yaml.cyaml
-import zstandard
+import compression.zstd
 for name in os.listdir(sys.path[0]):
     if name.endswith(".so"):
         importlib.import_module(name.partition(".")[0])
@@ -149,7 +149,7 @@ def test_tls_trusts_the_cas_of_the_host(root: Path) -> None:
 def test_downloads_and_s3_accept_a_ca_without_a_key_usage(
     root: Path, tmp_path: Path, ca: str, host: str, outcome: str
 ) -> None:
-    """`openssl req -x509` makes such a CA. curl and Go accept it, but Python 3.13 by default does not."""
+    """`openssl req -x509` makes such a CA. curl and Go accept it, but Python by default does not."""
     signed = ("-CA", tmp_path / "ca.crt", "-CAkey", tmp_path / "ca.key", "-addext", "subjectAltName=IP:127.0.0.1")
     for name, options in (("ca", ()), ("other", ()), ("server", signed)):
         key = ("-newkey", "ed25519", "-nodes", "-keyout", tmp_path / f"{name}.key")

@@ -13,7 +13,7 @@ from tests.lab import Lab, artifacts, bundle
 from tests.lab.paths import cache
 from tests.lab.vm import VirtualMachine
 from tests.support.cluster import kernel, services
-from tests.support.cluster.nested_lab import CHECKOUT, VARIABLES, copy_lab
+from tests.support.cluster.nested_lab import CHECKOUT, PYTHON, VARIABLES, copy_lab
 from tests.support.cluster.operator import package
 from tests.support.paths import REPOSITORY
 
@@ -31,12 +31,12 @@ def test_the_demo_runs_to_its_end(lab: Lab, tmp_path: Path) -> None:
     assert isinstance(vm, VirtualMachine)
     vm.slow_down_clock()
 
-    demo = "python3 -m tests.tools.demo"
+    demo = f"{PYTHON} -m tests.tools.demo"
     code, output = vm.run_coded("sh", "-c", f"{demo} up 1 2>/root/demo.log", env=VARIABLES, check=False, timeout=1400)
     print(output)
     if code != 0:
         print(vm.read("/root/demo.log"))
-        vm.run("python3", "-m", "tests.lab", "--lab=demo", "logs", "/root/logs", env=VARIABLES, timeout=200)
+        vm.run(PYTHON, "-m", "tests.lab", "--lab=demo", "logs", "/root/logs", env=VARIABLES, timeout=200)
         vm.get("/root/logs", REPOSITORY / "build/logs/demo-in-vm")
     assert code == 0
     assert output.splitlines()[-1].strip() == services.PAGE

@@ -12,7 +12,7 @@ import pytest
 
 from tests.lab import Lab, artifacts
 from tests.support.cluster import checks, kernel
-from tests.support.cluster.nested_lab import CHECKOUT, VARIABLES, copy_lab
+from tests.support.cluster.nested_lab import CHECKOUT, PYTHON, VARIABLES, copy_lab
 from tests.support.cluster.operator import Operator, package
 
 pytestmark = pytest.mark.timeout(5400)
@@ -24,7 +24,7 @@ def test_a_container_host_boots_and_runs_a_pod(lab: Lab, tmp_path: Path) -> None
     with operator.steps.step("copy the lab and its host image"):
         copy_lab(vm, tmp_path)
     with operator.steps.step("boot a container host in the virtual machine"):
-        listed = vm.run("python3", "-m", "tests.lab", "--lab=inner", "up", "w1", env=VARIABLES, timeout=300)
+        listed = vm.run(PYTHON, "-m", "tests.lab", "--lab=inner", "up", "w1", env=VARIABLES, timeout=300)
     address = listed.split()[1]
     pid = vm.run("docker", "inspect", "--format={{.State.Pid}}", "kubefort-lab-inner-w1").strip()
 

@@ -257,11 +257,10 @@ def test_the_dashboard_serves_its_files(user: Laptop) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("python", ["3.11", "3.14"])
 @pytest.mark.parametrize("machine", ["arm64", "x86_64"])
-def test_every_dependency_has_a_wheel_for_macos(tmp_path: Path, machine: str, python: str) -> None:
+def test_every_dependency_has_a_wheel_for_macos(tmp_path: Path, machine: str) -> None:
     pip = (sys.executable, "-m", "pip", "download", "--quiet", "--only-binary=:all:", f"--dest={tmp_path / 'wheels'}")
-    target = (f"--platform=macosx_14_0_{machine}", f"--python-version={python}")
+    target = (f"--platform=macosx_14_0_{machine}", "--python-version=3.15")
     run(*pip, *target, build_wheel(tmp_path), timeout=840, env=proxy.variables())
 
 

@@ -229,7 +229,7 @@ def admin_tls_context(kubeconfig: str) -> ssl.SSLContext:
     context = ssl.create_default_context(cadata=base64.b64decode(cluster["certificate-authority-data"]).decode())
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     # With P-384, which OpenSSL can prefer, handshakes can dominate an API server's CPU time.
-    context.set_ecdh_curve("prime256v1")  # Python 3.11.2 cannot select client-go's X25519
+    context.set_ecdh_curve("prime256v1")
     with tempfile.TemporaryDirectory() as directory:
         pair = Path(directory, "admin.pem")
         pair.write_bytes(b"".join(base64.b64decode(user[f"client-{kind}-data"]) for kind in ("certificate", "key")))

@@ -2,21 +2,40 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
+import bcrypt
+import yaml
+
+import conda
+import interpreter
 from tests.lab import Host, debian, image
 from tests.lab.shell import run
 from tests.support.paths import REPOSITORY
 
 CHECKOUT = "/root/kubefort"
+PYTHON = f"/opt/python/bin/python{interpreter.PYTHON}"
 VARIABLES = {"PYTHONPATH": CHECKOUT, "KUBEFORT_LAB_MIRROR": debian.MIRROR}
 """The environment of the lab's commands in the virtual machine."""
 
 
 def copy_lab(vm: Host, scratch: Path) -> None:
-    """Give the machine the tests' code, and the host image, which is too slow to build there."""
+    """Give the machine the tests' code, Python, and the host image, which is too slow to build there."""
+    copy_python(vm, scratch / "python")
     vm.put(REPOSITORY / "tests", f"{CHECKOUT}/tests")
     run("docker", "save", f"--output={scratch / 'image.tar'}", image.ensure("trixie"), timeout=600)
     vm.put(scratch / "image.tar", "/root/image.tar")
     (scratch / "image.tar").unlink()
     vm.run("sh", "-ec", "docker load --input=/root/image.tar; rm /root/image.tar", timeout=300)
+
+
+def copy_python(host: Host, prefix: Path) -> None:
+    """Install PYTHON with the libraries that the lab imports, because Debian's Python is too old for our code."""
+    downloads = interpreter.cache() / "downloads"
+    for pin in conda.pinned("x86_64"):
+        conda.unpack(pin, conda.download(pin, downloads), prefix)
+    site_packages = prefix / f"lib/python{interpreter.PYTHON}/site-packages"
+    for library in (bcrypt, yaml):
+        shutil.copytree(library.__path__[0], site_packages / library.__name__)
+    host.put(prefix, "/opt/python")

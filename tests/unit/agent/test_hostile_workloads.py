@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
-import zstandard
+from compression import zstd
 from kubefort.model.reports import crash_signatures
 from kubefort.system import files
 from kubefort.system.mounts import Mounts
@@ -65,7 +65,7 @@ async def test_archive_is_evidence_only_about_the_layer_with_its_diff_id(tmp_pat
 @pytest.mark.parametrize(("content", "is_damaged"), [(bytes(8192), False), (b"x" * 8192, True)], ids=["zeros", "code"])
 async def test_zstd_layer_is_compared(tmp_path: Path, content: bytes, is_damaged: bool) -> None:
     files.write(tmp_path / "layer/a", bytes(8192), 0o755)
-    files.write(tmp_path / "blob", zstandard.compress(plain := gzip.decompress(tarball({"a": content}))))
+    files.write(tmp_path / "blob", zstd.compress(plain := gzip.decompress(tarball({"a": content}))))
     found = await Comparer().compare(tmp_path / "layer", tmp_path / "blob", diff_id=f"sha256:{sha256(plain)}")
     assert (found.is_conclusive, bool(found.difference)) == (True, is_damaged)
 

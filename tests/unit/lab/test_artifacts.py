@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import zstandard
+from compression import zstd
 
 from tests.lab import artifacts, conda, download
 from tests.lab.shell import LabError
@@ -112,8 +112,8 @@ def test_conda_packages_are_unpacked_only_with_the_pinned_digest(filename: str, 
     files = {"bin/tool": b"binary", "info/index.json": b"{}"}
     zipped = io.BytesIO()
     with zipfile.ZipFile(zipped, "w") as archive:
-        archive.writestr("info-tool-1-0.tar.zst", zstandard.compress(tar_of({})))
-        archive.writestr("pkg-tool-1-0.tar.zst", zstandard.compress(tar_of(files)))
+        archive.writestr("info-tool-1-0.tar.zst", zstd.compress(tar_of({})))
+        archive.writestr("pkg-tool-1-0.tar.zst", zstd.compress(tar_of(files)))
     content = zipped.getvalue() if filename.endswith(".conda") else tar_of(files, "bz2")
     digest = publish(site / "linux-64" / filename, content)
     target = tmp_path / "target"

@@ -28,7 +28,7 @@ def test_archive_has_docker_load_format(tmp_path: Path) -> None:
         manifest = json.load(tar.extractfile("manifest.json") or pytest.fail("no manifest"))[0]
         config = json.load(tar.extractfile(manifest["Config"]) or pytest.fail("no config"))
         layer = manifest["Layers"][0]
-        tar.extract(layer, tmp_path, filter="data") if sys.version_info >= (3, 12) else tar.extract(layer, tmp_path)
+        tar.extract(layer, tmp_path, filter="data")
     assert manifest["RepoTags"] == ["example.org/p:1"]
     assert config["config"]["Entrypoint"] == ["/bin/p"]
     assert config["rootfs"]["diff_ids"] == [f"sha256:{archive.sha256(tmp_path / layer)}"]

@@ -119,7 +119,7 @@ def test_pinned_list_matches_the_dependencies_exactly() -> None:
             continue
         needed.add(name)
         for requirement in map(Requirement, distribution(name).requires or []):
-            if requirement.marker is None or requirement.marker.evaluate({"python_version": "3.11", "extra": ""}):
+            if requirement.marker is None or requirement.marker.evaluate({"python_version": "3.15", "extra": ""}):
                 pending.append(canonical(requirement.name))
     ours = {"kubefort-proto", "kubefort-agent", "kubefort-coordinator"}
     unused = {"setuptools", "tzdata"}

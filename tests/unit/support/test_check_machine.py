@@ -13,6 +13,7 @@ from tests.lab.shell import CommandResult, run, run_coded
 from tests.support.paths import REPOSITORY
 
 KIB_PER_GB = 10**9 / 1024
+CHECKOUT = [".python-version", "Makefile", "packaging", "tests"]
 
 
 @dataclass(frozen=True)
@@ -27,12 +28,13 @@ class FakeMachine:
     free_in_var_gb: float | None = None
     cached_gb: float | None = None
     has_chromium: bool = False
+    python: str | None = "3.15"
 
     def make(self, directory: Path, *arguments: str) -> CommandResult:
         """Run make in an empty checkout, with a PATH that has only the fakes and basic tools."""
         for name in ("bin", "etc", "proc", "var/lib", "checkout"):
             (directory / name).mkdir(parents=True)
-        for name in ("Makefile", "tests"):
+        for name in CHECKOUT:
             (directory / "checkout" / name).symlink_to(REPOSITORY / name)
         for name in ("make", "sh", "awk", "cat", "dirname", "tail", "grep"):
             (directory / "bin" / name).symlink_to(str(shutil.which(name)))
@@ -46,7 +48,7 @@ class FakeMachine:
             (directory / "cache/lab").mkdir(parents=True)
             (directory / "checkout/.venv").mkdir()
         variables = (f"PATH={directory}/bin", f"MACHINE_ROOT={directory}", f"KUBEFORT_LAB_CACHE={directory}/cache/lab")
-        command = ("env", "--ignore-environment", *variables, "make", "BASE_PYTHON=", *arguments)
+        command = ("env", "--ignore-environment", *variables, "make", *arguments)
         return run_coded(*command, cwd=directory / "checkout", check=False)
 
     def _scripts(self) -> dict[str, str]:
@@ -61,6 +63,8 @@ class FakeMachine:
         }
         if self.has_chromium:
             scripts["chromium"] = ""
+        if self.python is not None:
+            scripts["python3.15"] = f"echo {self.python}"
         return scripts
 
 
@@ -83,6 +87,9 @@ def lacking(result: CommandResult) -> list[str]:
         (replace(README, release='ID=debian\nVERSION_ID="11"'), "check-demo", ["Distribution"]),
         (replace(README, release="ID=debian\nVERSION_CODENAME=forky"), "check-demo", ["Distribution"]),
         (replace(README, release=None), "check-demo", ["Distribution"]),
+        (replace(README, python=None), "check-test", ["Python"]),
+        (replace(README, python="3.13"), "check-demo", ["Python"]),
+        (README, "check-demo BASE_PYTHON=/opt/python", ["Python"]),
         (UBUNTU, "check-demo", []),
         (UBUNTU, "check-test", ["Browser"]),
         (replace(UBUNTU, has_chromium=True), "check-test", []),
@@ -108,7 +115,7 @@ def test_what_a_machine_lacks(machine: FakeMachine, arguments: str, expected: li
 def test_everything_is_named_at_once_and_nothing_is_changed(target: str, tmp_path: Path) -> None:
     machine = FakeMachine(user_id=1000, architecture="aarch64", release="ID=fedora", memory_gb=2, free_gb=5)
     assert lacking(machine.make(tmp_path, target)) == ["User", "Architecture", "Distribution", "Memory", "Disk space"]
-    assert sorted(os.listdir(tmp_path / "checkout")) == ["Makefile", "tests"]
+    assert sorted(os.listdir(tmp_path / "checkout")) == CHECKOUT
     assert not (tmp_path / "cache").exists()
 
 
@@ -135,4 +142,4 @@ def test_after_plain_su_recipes_find_sbin_and_git_reads_another_users_checkout(t
         (tmp_path / name).symlink_to(REPOSITORY / name)
     after_su = ("env", "--ignore-environment", "PATH=/usr/bin:/bin", "GIT_TEST_ASSUME_DIFFERENT_OWNER=1")
     assert run_coded(*after_su, "git", "status", cwd=tmp_path, check=False).code != 0
-    run(*after_su, "make", "BASE_PYTHON=", "--eval=probe: ; git status && command -v ldconfig", "probe", cwd=tmp_path)
+    run(*after_su, "make", "--eval=probe: ; git status && command -v ldconfig", "probe", cwd=tmp_path)

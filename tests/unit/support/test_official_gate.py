@@ -51,7 +51,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 def make_gate(directory: Path, source: str) -> str:
     """Run `make gate` in a clone that has nothing to build with, behind a proxy that refuses connections."""
-    for name in ("Makefile", "tests"):
+    for name in ("Makefile", ".python-version", "tests"):
         (directory / name).symlink_to(REPOSITORY / name)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))

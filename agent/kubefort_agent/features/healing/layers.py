@@ -14,6 +14,7 @@ import resource
 import stat
 import tarfile
 import zlib
+from compression import zstd
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any, NamedTuple
@@ -30,6 +31,7 @@ _BLOCK = 1 << 20
 _STAT_BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
 _ANY_EXECUTE_BIT = 0o111
+_ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
 _GZIP_MAGIC = b"\x1f\x8b"
 _INTACT = ""
 """The child's verdict on a layer that matches its archive. Other verdicts are a difference, or None for unknown."""
@@ -122,13 +124,13 @@ class _HashingReader(io.RawIOBase):
     """Reads a layer without its compression, and hashes it."""
 
     def __init__(self, file: IO[bytes]) -> None:
-        import zstandard  # only the child process needs it
-
         magic = file.read(4)
         file.seek(0)
-        if magic == zstandard.FRAME_HEADER:
-            file = zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True)
-        self._file = gzip.GzipFile(fileobj=file) if magic.startswith(_GZIP_MAGIC) else file
+        self._file: io.Reader[bytes] = file
+        if magic == _ZSTD_MAGIC:
+            self._file = zstd.ZstdFile(file)
+        elif magic.startswith(_GZIP_MAGIC):
+            self._file = gzip.GzipFile(fileobj=file)
         self._hash = hashlib.sha256()
 
     def read(self, size: int = -1) -> bytes:
@@ -152,10 +154,8 @@ class _CheckedEntry(NamedTuple):
 
 def _compare(directory: str, archive: str, member: str, diff_id: str) -> tuple[str | None, int]:
     """Return the verdict (see `_INTACT`) and the directory's signature. `member` and `diff_id` are empty if unset."""
-    from zstandard import ZstdError
-
     signature = _signature(directory)
-    format_errors = (tarfile.TarError, gzip.BadGzipFile, zlib.error, ZstdError, EOFError, ValueError)
+    format_errors = (tarfile.TarError, gzip.BadGzipFile, zlib.error, zstd.ZstdError, EOFError, ValueError)
     try:
         entries, digest = _check_archive(directory, archive, member)
     except (*format_errors, MemoryError, RecursionError):  # such as an encrypted layer
