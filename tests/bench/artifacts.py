@@ -62,7 +62,7 @@ async def workers(directory: Path, address: str, target: Path, hosts: list[str])
             await stubs[name].FetchArtifact(nothing, wait_for_ready=True).read()  # a first call authenticates the host
         print("null", flush=True)
         await _line()
-        await asyncio.gather(*map(download, stubs, stubs.values()))
+        await asyncio.gather(*map(download, stubs, stubs.values(), strict=True))
         print("null", flush=True)
 
 

@@ -270,7 +270,7 @@ class BusySimulation(explorer.Simulation):
             raise http.TooLarge(f"the response from {url} exceeds its limit")
         return http.Response(code, answer)
 
-    def _lines(self, tls: None, url: str, *_: object) -> AsyncGenerator[bytes, None]:
+    def _lines(self, tls: None, url: str, *_: object) -> AsyncGenerator[bytes]:
         raise NotImplementedError("this simulation has no watches")
 
     def _notice(self) -> None:

@@ -220,7 +220,7 @@ class Bench:
                 power.wait_until_whole(self.operator)
                 until("the pod writes", lambda: self.witness.last.at > time.time() - 2, 120)
                 getattr(self, section)()
-        except (LabError, AssertionError):
+        except LabError, AssertionError:
             traceback.print_exc()
             self.lab.logs(REPOSITORY / "build/logs/bench-fencing" / section)
             self.lab.heal()

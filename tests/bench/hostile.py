@@ -91,7 +91,7 @@ def status(host: Host) -> tuple[float, dict[str, Any] | None]:
     took = time.monotonic() - begin
     try:
         return took, json.JSONDecoder().raw_decode(output[output.index("{") :])[0]["overview"]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         print(f"kfctl status failed: {output[:500]!r}", file=sys.stderr)
         return took, None
 

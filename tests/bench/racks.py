@@ -182,7 +182,7 @@ class Attempts:
         start = time.monotonic()
         try:
             self._request()
-        except (OSError, http.client.HTTPException, LabError):
+        except OSError, http.client.HTTPException, LabError:
             self.results.append((start, False))
         else:
             self.results.append((start, True))

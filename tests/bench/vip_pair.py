@@ -197,7 +197,7 @@ class Pair:
 def _group(pid: int) -> int:
     try:
         return int(Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].split()[2])
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return 0
 
 

@@ -124,7 +124,7 @@ def test_a_host_that_reboots_itself_returns_with_a_new_boot_id(one: Host) -> Non
     def boot_id() -> str:
         try:
             return one.read("/proc/sys/kernel/random/boot_id")
-        except (HostOff, CommandError):
+        except HostOff, CommandError:
             return before
 
     before = one.read("/proc/sys/kernel/random/boot_id")

@@ -12,9 +12,8 @@ import math
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 MIN_STEP_S, MAX_STEP_S = 4.0, 3600.0
 
 
@@ -83,7 +82,7 @@ class Loop(asyncio.AbstractEventLoop):
         task.add_done_callback(self.tasks.pop)
         return task
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         done = self.create_future()
         try:
             done.set_result(func(*args))
@@ -103,7 +102,7 @@ class Loop(asyncio.AbstractEventLoop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         self.errors.append(context)
 
-    def run_until_complete(self, future: Awaitable[T]) -> T:
+    def run_until_complete[T](self, future: Awaitable[T]) -> T:
         task = asyncio.ensure_future(future, loop=self)
         self.run_until(task.done)
         return task.result()

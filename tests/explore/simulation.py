@@ -466,7 +466,7 @@ class Simulation:
             self._end_watches()
         return http.Response(code, msgspec.json.encode(answer))
 
-    async def _lines(self, tls: None, url: str, *_: object) -> AsyncGenerator[bytes, None]:
+    async def _lines(self, tls: None, url: str, *_: object) -> AsyncGenerator[bytes]:
         """Answer a watch of nodes. At the first change, tell the client to list them again."""
         self._server(url)
         self._watchers.append(changed := asyncio.Event())

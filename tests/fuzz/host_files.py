@@ -8,9 +8,9 @@ import io
 import json
 import lzma
 from collections.abc import Callable, Iterator
+from compression import zstd
 from pathlib import Path
 
-from compression import zstd
 from kubefort.cri import api_pb2
 from kubefort.model.reports import crash_signatures
 from kubefort.system.mounts import Mounts

@@ -12,7 +12,6 @@ import zipfile
 from dataclasses import dataclass
 from pathlib import Path
 
-
 from tests.lab import download
 
 CHANNEL = os.environ.get("KUBEFORT_LAB_CONDA_CHANNEL", "https://conda.anaconda.org/conda-forge")

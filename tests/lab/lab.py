@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from types import TracebackType
-from typing import NotRequired, TypedDict, TypeVar
+from typing import NotRequired, TypedDict
 
 from tests.lab import image, machine, network, notes, vm_image
 from tests.lab.bmc import Emulator, Protocol
@@ -24,7 +24,6 @@ from tests.lab.racks import Racks, Router
 from tests.lab.shell import LabError, run, say, step
 from tests.lab.vm import VirtualMachine
 
-T = TypeVar("T")
 FIRST_ADDRESS = 11
 LAST_ADDRESS = 199
 """Hosts get the addresses whose last byte is in this range."""
@@ -386,7 +385,7 @@ class Lab:
         temporary.replace(self._file)
 
 
-def each(action: Callable[[Host], T], hosts: Iterable[Host]) -> list[T]:
+def each[T](action: Callable[[Host], T], hosts: Iterable[Host]) -> list[T]:
     """Run an action on several hosts concurrently. Wait for all of them, then raise the first error, if any."""
     chosen = list(hosts)
     with ThreadPoolExecutor(max_workers=max(1, len(chosen))) as pool:

@@ -185,7 +185,7 @@ def _clean_up_previous_engine() -> None:
     for pidfile in (PIDFILE, Path("/var/run/docker/containerd/containerd.pid")):
         try:
             pid = int(pidfile.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue
         if _is_alive(pid) and _process_name(pid) in ("dockerd", "containerd"):
             raise LabError(
@@ -209,7 +209,7 @@ def _running_lab_dockerd() -> int | None:
     """Return the PID of the dockerd that the lab has started, or None if that process no longer runs."""
     try:
         pid, start_time = (cache() / "dockerd.pid").read_text().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return int(pid) if process_start(int(pid)) == start_time else None
 

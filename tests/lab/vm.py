@@ -227,7 +227,7 @@ class VirtualMachine(Host):
         try:
             pid = int(self._file("pid").read_text())
             arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         is_our_qemu = bytes(self._file("pid")) in arguments
         if is_our_qemu and process_start(pid) is not None:

@@ -10,7 +10,7 @@ from tests.lab import Lab
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
     lab = getattr(item, "funcargs", {}).get("lab")
     if not isinstance(lab, Lab):
         return (yield)

@@ -92,7 +92,7 @@ def read(root: Path, path: str) -> bytes | None:
     try:
         with local(root, path).open("rb") as file:
             text = file.read(MAX_BYTES + 1)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     if len(text) > MAX_BYTES:
         raise InvalidInput(f"cannot read {path}: it is larger than {MAX_BYTES} bytes", f"check the content of {path}")

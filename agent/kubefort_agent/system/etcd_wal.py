@@ -141,7 +141,7 @@ def _parse_record(message: bytes) -> _WalRecord | None:
         if kind not in (METADATA, STATE, SNAPSHOT):
             return _WalRecord(kind, {})
         data = _parse_message(record.contents.get(_RECORD_DATA, b""))
-    except (IndexError, KeyError):
+    except IndexError, KeyError:
         return None
     return _WalRecord(kind, data.integers)
 

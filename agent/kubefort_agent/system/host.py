@@ -6,7 +6,6 @@ import functools
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from kubefort.errors import Unavailable
 from kubefort.model.hosts.spec import Artifact, NodeSpec
@@ -19,8 +18,6 @@ from kubefort_agent.system.network.routes import Routes
 from kubefort_agent.system.pki import PkiClient
 from kubefort_agent.system.runtimes.containerd import Containerd
 from kubefort_agent.system.systemd import Systemd
-
-T = TypeVar("T")
 
 
 class FetchInterrupted(Unavailable):
@@ -91,7 +88,7 @@ class Host(HostPaths):
         host.route_file = self.route_file
         return host
 
-    async def cached_check(
+    async def cached_check[T](
         self, key: str, token: object, check: Callable[[], Awaitable[tuple[T, ...]]]
     ) -> tuple[T, ...]:
         """Return the problems that `check` finds. Skip it if it last passed with the same `token` (unless None)."""

@@ -124,7 +124,7 @@ async def _tail_option(unit: str, count: int, until: list[str]) -> str:
     return option
 
 
-async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerator[list[_JournalEntry], None]:
+async def _entries(unit: str, *options: str, lines: str = "all") -> AsyncGenerator[list[_JournalEntry]]:
     """Yield batches of entries as journalctl prints them."""
     source = "_TRANSPORT=kernel" if unit == KERNEL else f"--unit={unit}"
     arguments = ("--quiet", "--all", "--output=json", f"--output-fields={_FIELDS}", source, f"--lines={lines}")

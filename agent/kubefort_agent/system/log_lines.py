@@ -12,7 +12,7 @@ PODS = "var/log/pods"
 """The directory of the logs of pods, relative to the root."""
 
 Lines = tuple[LogLine, ...]
-Log = AsyncGenerator[Lines, None]
+Log = AsyncGenerator[Lines]
 """Batches of lines, oldest first, read on demand."""
 
 BATCH_SIZE = 1 << 16

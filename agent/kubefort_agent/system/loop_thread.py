@@ -7,14 +7,12 @@ import errno
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 MAX_THREADS = 64
 
 
-async def on_loop(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
+async def on_loop[T](loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T]) -> T:
     """Await `work` on any event loop. A cancellation waits until the work has ended; a second one abandons it."""
     task: asyncio.Task[T]
     # Gets the task itself when that has ended. Unlike the task, it can be used from any thread.
@@ -48,7 +46,7 @@ class LoopThread:
         self._name = name
         self._loop: asyncio.AbstractEventLoop | None = None
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` in this thread. See `on_loop`."""
         if self._loop is None:
             loop = asyncio.new_event_loop()
@@ -76,7 +74,7 @@ class DaemonThreads(ThreadPoolExecutor):
         super().__init__()
         self._free_slots = threading.Semaphore(MAX_THREADS)
 
-    def submit(self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, call: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Run a call in a new thread. Raises OSError if MAX_THREADS calls are still running."""
         if not self._free_slots.acquire(blocking=False):
             raise OSError(errno.EAGAIN, f"{MAX_THREADS} earlier calls have not returned")

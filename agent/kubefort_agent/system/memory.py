@@ -12,7 +12,7 @@ def limit_arenas() -> None:
     """Limit glibc to two arenas, because each one retains its own free pages. Call this at startup."""
     try:
         ctypes.CDLL(None).mallopt(_M_ARENA_MAX, 2)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return
 
 
@@ -21,5 +21,5 @@ def release_free_memory() -> None:
     gc.collect()
     try:
         ctypes.CDLL(None).malloc_trim(0)
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         return

@@ -35,7 +35,7 @@ def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
     signer = x509.load_pem_x509_certificate(ca.encode())
     not_before = signer.not_valid_before_utc
     not_after = signer.not_valid_after_utc
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     if not not_before <= now <= not_after:
         raise KubefortError(
             f"cannot sign with CA {signer.subject.rfc4514_string()}: it is valid from {not_before:%Y-%m-%d} to "
@@ -55,7 +55,7 @@ def sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
 def lifetime_remaining(pem: bytes) -> float:
     """Return the remaining fraction of a certificate's lifetime: 1 when new, negative after it expires."""
     certificate = x509.load_pem_x509_certificate(pem)
-    remaining = certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)
+    remaining = certificate.not_valid_after_utc - datetime.datetime.now(datetime.UTC)
     lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
     return remaining / max(lifetime, datetime.timedelta(seconds=1))
 
@@ -93,19 +93,19 @@ def faults(pem: bytes, key: bytes, ca: bytes, wanted: Certificate, share: float)
         certificate = x509.load_pem_x509_certificate(pem)
         private_key = serialization.load_pem_private_key(key, None)
         signer = x509.load_pem_x509_certificate(ca)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return ("certificate or key cannot be read",)
     problems = []
     if certificate.public_key() != private_key.public_key():
         problems.append("certificate does not match its key")
     try:
         certificate.verify_directly_issued_by(signer)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         problems.append(f"is not signed by {signer.subject.rfc4514_string()}")
     problems += _wrong_names(certificate, wanted)
     if lifetime_remaining(pem) < share:
         problems.append(f"expires at {certificate.not_valid_after_utc:%Y-%m-%dT%H:%M:%SZ} and is due for renewal")
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     not_before = certificate.not_valid_before_utc
     # A renewal that was requested with a clock that is ahead is ignored: no new certificate could satisfy it yet.
     can_satisfy_renewal = wanted.issued_after <= (now + BACKDATED).timestamp()

@@ -31,7 +31,7 @@ async def leave_services(path: Path, hold_s: float) -> bool:
     """Announce the Service addresses of BGP pools as LEAVING for `hold_s` seconds. Return whether a reply arrived."""
     try:
         return bool(await within(1.0, _exchange(VipRequest(command="move", hold_s=hold_s), path)))
-    except (OSError, ValueError, TimeoutError):
+    except OSError, ValueError, TimeoutError:
         return False
 
 
@@ -50,7 +50,7 @@ async def status(path: Path = SOCKET_PATH) -> dict[str, object]:
     except TimeoutError:
         # TimeoutError is an OSError, so the next clause would hide it.
         raise
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except OSError, ValueError, RecursionError, msgspec.DecodeError:
         return {}
     return document if isinstance(document, dict) else {}
 

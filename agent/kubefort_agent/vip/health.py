@@ -248,7 +248,7 @@ class HealthChecker:
 
         try:
             return self._advance(now)
-        except (ssl.SSLWantReadError, BlockingIOError):
+        except ssl.SSLWantReadError, BlockingIOError:
             self.wants_write = False
         except ssl.SSLWantWriteError:
             self.wants_write = True

@@ -514,7 +514,7 @@ class Loop:
                 new_ownership = Ownership(self._kernel, config, vip_link)
                 close_on_failure.callback(new_ownership.close)
                 new_ownership.claim(now)
-            except (OSError, Unavailable):
+            except OSError, Unavailable:
                 return False
             close_on_failure.pop_all()
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.document import Document
-from kubefort.model.operations.operation import D, Loss, OperationState, Plan, with_confirmation
+from kubefort.model.operations.operation import Loss, OperationState, Plan, with_confirmation
 from kubefort.model.reports.fleet import NO_HOSTS
 
 from kfctl.api.client import Client, connect
@@ -149,14 +149,14 @@ async def preview(client: Client, kind: str, arguments: Document, *, yes: bool) 
     return plan
 
 
-def ask_once(arguments: D, question: str, lost: Sequence[Loss]) -> D:
+def ask_once[D: Document](arguments: D, question: str, lost: Sequence[Loss]) -> D:
     """List the losses and ask. Return the request with its drains confirmed. Raises Refused if the answer is no."""
     drains = getattr(arguments, "drain", None) is not None
     confirm(losses.question(question, lost, drains=drains))
     return with_confirmation(arguments, lost, answered=True)
 
 
-def assume_yes(arguments: D, lost: Sequence[Loss]) -> D:
+def assume_yes[D: Document](arguments: D, lost: Sequence[Loss]) -> D:
     """List the losses without asking. Return the request with its drains confirmed as far as --yes covers them."""
     for section in losses.sections(lost):
         click.echo(section, err=True)

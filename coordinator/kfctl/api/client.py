@@ -7,7 +7,7 @@ import contextlib
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 import grpc
@@ -39,9 +39,6 @@ from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kfctl.api import credentials, renewal
 from kfctl.api.credentials import Operator
 from kfctl.cli.options import run
-
-R = TypeVar("R")
-T = TypeVar("T")
 
 REQUEST_TIMEOUT_S = 30.0
 START_TIMEOUT_S = 90.0
@@ -147,7 +144,7 @@ class Client:
         except grpc.aio.AioRpcError as error:
             raise as_user_error(error, self.address) from error
 
-    async def _call(
+    async def _call[R, T](
         self, rpc: grpc.aio.UnaryUnaryMultiCallable[R, T], request: R, timeout: float | None = None, **options: Any
     ) -> T:
         with self._user_errors():
@@ -297,7 +294,7 @@ class Client:
 
     async def shut_down(
         self, total_s: float, left_s: float, *, dry_run: bool = False
-    ) -> AsyncGenerator[OperationState, None]:
+    ) -> AsyncGenerator[OperationState]:
         """Shut the cluster down within the `left_s` of `total_s` seconds that remain, and yield its states."""
         request = wire.ShutDownClusterRequest(seconds=total_s, left_s=left_s, dry_run=dry_run)
         with self._user_errors():
@@ -476,7 +473,7 @@ async def connect(config: Path, *, redact: bool = False, wait_s: float | None = 
         yield client
 
 
-def call(config: Path, send: Callable[[Client], Awaitable[T]]) -> T:
+def call[T](config: Path, send: Callable[[Client], Awaitable[T]]) -> T:
     """Connect, make one request and return its result, for synchronous commands."""
 
     async def run_request() -> T:

@@ -111,7 +111,7 @@ def _lost_node_address() -> str | None:
         address = str(spec["node"]["address"])
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         socket.create_server((address, 0), family=family).close()
-    except (msgspec.MsgspecError, LookupError, TypeError):
+    except msgspec.MsgspecError, LookupError, TypeError:
         return None
     except OSError as error:
         if error.errno == errno.EADDRNOTAVAIL:

@@ -65,7 +65,7 @@ def is_complete(path: Path, small_files: Mapping[str, bytes], layer_digests: lis
             for member in tar:
                 if file := tar.extractfile(member):
                     actual[member.name] = _sha256(file)
-    except (OSError, tarfile.TarError):
+    except OSError, tarfile.TarError:
         return False
     return actual == expected
 

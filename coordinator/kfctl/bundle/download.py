@@ -14,7 +14,7 @@ import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import requests.utils
 import urllib3
@@ -22,8 +22,6 @@ from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.system import files, tls
 
 from kfctl.bundle.redirects import Redirects
-
-T = TypeVar("T")
 
 RETRY = urllib3.Retry(total=5, backoff_factor=0.5, status_forcelist=(408, 429, 500, 502, 503, 504), retry_after_max=120)
 TIMEOUT_S = 60.0
@@ -108,7 +106,7 @@ def _connection_error(error: Exception, url: str) -> KubefortError:
     return Unavailable(f"cannot fetch {url}: {cause}", "check the network and proxy (https_proxy)")
 
 
-def retrying(request: Callable[[], T], bytes_received: Callable[[], int] = lambda: 0) -> T:
+def retrying[T](request: Callable[[], T], bytes_received: Callable[[], int] = lambda: 0) -> T:
     """Run `request`, and repeat it after temporary failures as often as RETRY allows.
 
     A failed attempt that got further than all before it, according to `bytes_received()`, starts the count again.

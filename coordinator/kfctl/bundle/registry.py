@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import docker.auth
 import docker.errors
@@ -26,8 +26,6 @@ from kubefort.errors import InvalidInput
 from kfctl.bundle import archive, auth, credentials
 from kfctl.bundle.download import MAX_FILE, HttpError, download, fetch
 from kfctl.bundle.redirects import origin
-
-T = TypeVar("T")
 
 HUB = "https://registry-1.docker.io"
 
@@ -205,7 +203,7 @@ class RegistryClient:
             raise InvalidInput(f"{reference}: the content from the registry does not match digest {name}")
         return body
 
-    def _authorized(self, reference: Reference, request: Callable[[], T]) -> T:
+    def _authorized[T](self, reference: Reference, request: Callable[[], T]) -> T:
         """Run `request`. After a 401 response, answer its challenge and try again, once for each origin.
 
         A challenge also comes when a token expires during a pull, and may come from the target of a redirect.
@@ -241,7 +239,7 @@ def _require_architecture(reference: Reference, config: bytes, architecture: str
         raise InvalidInput(f"{reference} has no image for linux/{architecture}, only for {actual or 'no platform'}")
 
 
-def _decode(body: bytes, kind: type[T], description: str) -> T:
+def _decode[T](body: bytes, kind: type[T], description: str) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 import click
 from kubefort.errors import Refused
-
-from kfctl.cli.options import F
 
 if TYPE_CHECKING:
     from kubefort.model.reports.fleet import HostQuery
@@ -27,7 +26,7 @@ STATES = (
 )
 
 
-def host_selectors(command: F) -> F:
+def host_selectors[F: Callable[..., Any]](command: F) -> F:
     """Add the parameters `names`, `selector` and `role`."""
     role_option = click.option(
         "--role", type=click.Choice(["control-plane", "worker"]), help="Select hosts with this role."

@@ -7,13 +7,11 @@ import re
 import sys
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 from kubefort.errors import Refused
 
-F = TypeVar("F", bound=Callable[..., Any])
-T = TypeVar("T")
 Output = Literal["text", "json"]
 
 SKIP_PROMPT = "Skip the confirmation prompt."
@@ -101,7 +99,7 @@ class ClusterFileOption(click.Option):
         return click.Option.get_help_record(shown, ctx)
 
 
-def output_option(function: F) -> F:
+def output_option[F: Callable[..., Any]](function: F) -> F:
     """Add -o/--output, the output format."""
     option = click.option(
         "-o", "--output", type=click.Choice(["text", "json"]), default="text", show_default=True, help="Output format."
@@ -109,7 +107,7 @@ def output_option(function: F) -> F:
     return option(function)
 
 
-def mutating(
+def mutating[F: Callable[..., Any]](
     *, yes: str | None = None, dry_run: str = "Print what would be done, without changing anything."
 ) -> Callable[[F], F]:
     """Add --dry-run and -y/--yes, which every command that changes something accepts.
@@ -124,20 +122,20 @@ def mutating(
     return lambda function: dry_run_option(yes_option(function))
 
 
-def timeout_option(default: str) -> Callable[[F], F]:
+def timeout_option[F: Callable[..., Any]](default: str) -> Callable[[F], F]:
     """Add --timeout, which limits how long kfctl waits. The command receives seconds."""
     text = "How long kfctl waits. The operation continues after a timeout."
     return click.option("--timeout", type=DURATION, default=default, show_default=True, help=text)
 
 
-def operation_options(timeout: str, **help_texts: str) -> Callable[[F], F]:
+def operation_options[F: Callable[..., Any]](timeout: str, **help_texts: str) -> Callable[[F], F]:
     """Add the flags of a command that runs an operation: --timeout with this default, those of `mutating`, and -o."""
     add_timeout = timeout_option(timeout)
     add_dry_run_and_yes = mutating(**help_texts)
     return lambda function: add_timeout(add_dry_run_and_yes(output_option(function)))
 
 
-def ignore_option(function: F) -> F:
+def ignore_option[F: Callable[..., Any]](function: F) -> F:
     """Add --ignore-preflight-errors. The command receives the names as `ignored`."""
     option = click.option(
         "--ignore-preflight-errors",
@@ -160,7 +158,7 @@ def confirm(question: str) -> None:
         raise Refused("aborted: not confirmed", "pass --yes to skip the prompt")
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run the asynchronous part of a command. asyncio is imported here to keep help and completion fast."""
     import asyncio
 

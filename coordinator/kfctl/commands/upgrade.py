@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -23,8 +23,6 @@ from kfctl.cli.source_options import Sources, source_options
 
 if TYPE_CHECKING:
     from kubefort.model.operations.operation import DrainSettings, RolloutOptions, UpgradableComponent, UpgradeArguments
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 
 def upgrade_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -54,7 +52,7 @@ def upgrade_options(function: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def bundle_option(function: F) -> F:
+def bundle_option[F: Callable[..., Any]](function: F) -> F:
     """Add --bundle DIR."""
     return click.option(
         "--bundle",
@@ -66,7 +64,7 @@ def bundle_option(function: F) -> F:
     )(function)
 
 
-def multi_minor_option(function: F) -> F:
+def multi_minor_option[F: Callable[..., Any]](function: F) -> F:
     """Add --multi-minor."""
     return click.option(
         "--multi-minor",

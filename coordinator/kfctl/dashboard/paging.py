@@ -5,9 +5,8 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 Data = dict[str, Any]
 """JSON data for the page."""
 Params = Mapping[str, str]
@@ -33,7 +32,7 @@ def offset(page_number: int) -> int:
     return (page_number - 1) * SIZE
 
 
-def cut(items: Sequence[T], wanted: int) -> tuple[Sequence[T], Data]:
+def cut[T](items: Sequence[T], wanted: int) -> tuple[Sequence[T], Data]:
     """Return the items of a page, and its description."""
     page = describe(wanted, len(items))
     start = offset(page["number"])

@@ -8,7 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from kubefort import findings
 from kubefort.errors import KubefortError, Refused, Unavailable
@@ -20,8 +20,6 @@ from kubefort.model.reports.overview import Overview
 from kubefort.system.retry import within
 
 from kfctl.api.client import Client, connect
-
-T = TypeVar("T")
 
 REFRESH_S = 2.0
 ETCD_S = 5.0
@@ -54,7 +52,7 @@ class LeaderChange(NamedTuple):
 
 
 @dataclass
-class CachedAnswer(Generic[T]):
+class CachedAnswer[T]:
     """The last result of a call, and the error of a later call.
 
     Times are Unix times, because the monotonic clock stops while the machine is suspended. 0 means never.
@@ -184,7 +182,7 @@ class DashboardSource:
                 dropped.task.cancel()
         return answer
 
-    async def _ask(
+    async def _ask[T](
         self, answer: CachedAnswer[T], call: Callable[[Client], Awaitable[T]], interval: float
     ) -> CachedAnswer[T]:
         """Refresh `answer` with `call` if it is due and there is a connection, and wait briefly for the result."""
@@ -265,7 +263,7 @@ class DashboardSource:
                 del self.events[oldest]
 
 
-async def _with_timeout(seconds: float, client: Client, call: Awaitable[T]) -> T:
+async def _with_timeout[T](seconds: float, client: Client, call: Awaitable[T]) -> T:
     try:
         return await within(seconds, call)
     except TimeoutError as error:

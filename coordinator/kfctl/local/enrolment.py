@@ -13,7 +13,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field, replace
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
-from typing import TypeVar
 
 import grpc
 import grpc.aio
@@ -35,8 +34,6 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 
 from kfctl.api.client import as_user_error
 from kfctl.local import this_host
-
-T = TypeVar("T")
 
 AGENT = "kubefort-agent.service"
 REQUEST_TIMEOUT_S = 5.0
@@ -109,7 +106,7 @@ def enrolled() -> EnrolledHost | None:
         host_identity = Identity.load(paths.IDENTITY)
         coordinator_addresses = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())["coordinator"]
         return EnrolledHost(host_identity, str(coordinator_addresses[0]), earlier=True)
-    except (Unavailable, FileNotFoundError, KeyError, IndexError, TypeError, yaml.YAMLError):
+    except Unavailable, FileNotFoundError, KeyError, IndexError, TypeError, yaml.YAMLError:
         return None
 
 
@@ -133,7 +130,7 @@ def _published_control_planes(host: str) -> list[str]:
             config_map = json.loads(connection.getresponse().read(_MAX_CLUSTER_INFO_BYTES))
         addresses = config_map["metadata"]["annotations"][COORDINATORS_KEY].split(",")
         return [str(ipaddress.ip_address(address)) for address in addresses[:_MAX_PUBLISHED_ADDRESSES]]
-    except (OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except OSError, HTTPException, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return []
 
 
@@ -202,7 +199,7 @@ def stored_spec() -> NodeSpec | None:
     """Return the spec that this host's agent has stored, or None if there is no readable one."""
     try:
         return document.decode(paths.SPEC.read_bytes(), NodeSpec, "the stored spec")
-    except (OSError, InvalidInput):
+    except OSError, InvalidInput:
         return None
 
 
@@ -273,7 +270,7 @@ async def _send(request: wire.EnrolRequest, address: str, ca: str) -> wire.Enrol
     return answer
 
 
-async def _retry_while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _retry_while_busy[T](attempt: Callable[[], Awaitable[T]]) -> T:
     """Retry an attempt that a busy coordinator kept waiting or dropped. A wrong address fails at once."""
     deadline = time.monotonic() + BUSY_S
     pauses = backoff(0.5, 10.0)
@@ -300,7 +297,7 @@ def set_coordinator_address(*fleet_addresses: str) -> None:
     """Write the addresses (host:port) that the agent tries in order to agent.yaml, preserving the other settings."""
     try:
         settings = yaml.safe_load(paths.AGENT_CONFIG.read_bytes())
-    except (FileNotFoundError, yaml.YAMLError):
+    except FileNotFoundError, yaml.YAMLError:
         settings = {}
     if not isinstance(settings, dict):
         settings = {}
@@ -315,7 +312,7 @@ async def start_agent(member: EnrolledHost) -> None:
 
 async def watch_own_operation(
     member: EnrolledHost, *, resume: bool = False, ignored: tuple[str, ...] = ()
-) -> AsyncGenerator[OperationState, None]:
+) -> AsyncGenerator[OperationState]:
     """Yield the states of this host's operation until it finishes. With `resume`, first resume a failed join."""
     check_valid(member.identity)
     request = wire.WatchOwnOperationRequest(resume=resume, ignored_checks=ignored)

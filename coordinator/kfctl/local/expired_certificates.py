@@ -48,7 +48,7 @@ def operator_problems(config: Path, host: str = "") -> Iterator[Finding]:
         expires = credentials.load(config).identity.expires
     except KubefortError:
         return
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     if expires <= now:
         message = f"the operator certificate in {config} expired at {expires:%Y-%m-%d %H:%M} UTC"
         todo = _new_operator_fixes(config, host)
@@ -90,7 +90,7 @@ def _check_agent() -> Iterator[Finding]:
         yield findings.IDENTITY_INVALID.report(
             error.message, _clock_warning(), fixes=tuple(todo), hosts=(name,), subject="expired"
         )
-    except (KubefortError, OSError):
+    except KubefortError, OSError:
         return  # not a member, or not root
 
 

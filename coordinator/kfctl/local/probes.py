@@ -149,7 +149,7 @@ async def _replica_status(address: str) -> AddressResponse:
         if http_status != b"200":
             return AddressResponse(verified=True, rejects=http_status == b"403")
         replica = bounds.decode(body, ReplicaStatus, STATUS_BYTES, "a coordinator's status")
-    except (OSError, EOFError, ValueError, asyncio.LimitOverrunError, InvalidInput):
+    except OSError, EOFError, ValueError, asyncio.LimitOverrunError, InvalidInput:
         return AddressResponse()
     return AddressResponse(verified=True, replica=replica)
 
@@ -196,7 +196,7 @@ async def listening(targets: Iterable[tuple[str, int]], context: ssl.SSLContext 
             _, writer = await within(PROBE_S, asyncio.open_connection(host, port, ssl=context))
         except ssl.SSLCertVerificationError as error:
             return error.verify_code == EXPIRED  # an expired certificate still shows that it is this cluster
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return False
         writer.transport.abort()
         return True

@@ -6,7 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.settings.cluster import StoreKind
@@ -44,8 +44,6 @@ from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_datab
 from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.core.util.timers import Activity, Timers
-
-T = TypeVar("T")
 
 ETCD_CLIENT_PORT = 2379
 
@@ -107,7 +105,7 @@ class Coordinator:
         self.questions = Questions(self.publisher.notifier)
         self.shutdown = ShutdownOrders(self._wake_all, lambda: self.monotonic())
 
-    def memory(self, kind: type[T]) -> T:
+    def memory[T](self, kind: type[T]) -> T:
         """Return this coordinator's one instance of a higher layer's class, created on first use. It is not stored."""
         if kind not in self._memory:
             self._memory[kind] = kind()

@@ -14,7 +14,6 @@ import tarfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -25,8 +24,6 @@ from kubefort.model.settings.addons import MAX_BYTES, Addon
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import pinned
-
-C = TypeVar("C", bound=Cluster)
 
 MAX_TOTAL_BYTES = 8 << 20
 """For all add-ons together. Their files are part of the coordinator state."""
@@ -75,7 +72,7 @@ def _read_checked(name: str, read_content: Callable[[], bytes]) -> bytes:
     return content
 
 
-def with_stored(cluster: C, stored: Mapping[str, str]) -> C:
+def with_stored[C: Cluster](cluster: C, stored: Mapping[str, str]) -> C:
     """Return the cluster with references in place of the add-ons' files and values, and with pinned versions.
 
     `stored` maps the names that `read` returned to the references of the stored files.

@@ -8,7 +8,6 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
@@ -18,8 +17,6 @@ from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.settings.addons import Chart
 from kubefort.system.process import CommandFailed, run
 
-T = TypeVar("T")
-
 TIMEOUT_S = 300
 RETRY_PAUSES_S: tuple[float, ...] = (0.5, 2.0)
 """The pause before each further attempt at a download."""
@@ -27,7 +24,7 @@ RETRY_WINDOW_S = 60.0
 """A download that fails later than this after its first attempt began is not repeated."""
 
 
-async def with_retries(download: Callable[[], Awaitable[T]], failures: tuple[type[Exception], ...]) -> T:
+async def with_retries[T](download: Callable[[], Awaitable[T]], failures: tuple[type[Exception], ...]) -> T:
     """Run `download`, repeat it after any of `failures`, and raise the last one if no attempt succeeds.
 
     helm's exit code is the same for a wrong name and a lost connection, so every failure gets the few attempts.

@@ -42,7 +42,7 @@ def of_scheduler(cluster: Cluster, stored: Callable[[str], bytes]) -> str | None
             return None
         _remove_file_references(documents[0])
         return json.dumps(documents[0])
-    except (KubefortError, OSError, ValueError, TypeError, AttributeError):
+    except KubefortError, OSError, ValueError, TypeError, AttributeError:
         return None
 
 

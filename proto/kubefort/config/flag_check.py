@@ -261,7 +261,7 @@ async def _ask_binary(binary: Path, name: UnconfirmedName, settings: ComponentSe
         if name.flag == "feature-gates":
             return await _accepts_feature_gate(binary, name.item, settings)
         return _mentions(help_text, name.item)
-    except (CommandFailed, OSError):
+    except CommandFailed, OSError:
         return None
 
 

@@ -122,7 +122,7 @@ class _Loader(yaml.SafeLoader):
         # The event with which each node starts. Unlike the node, it shows whether a tag was written.
         self.events: dict[yaml.Node | None, Any] = {}
 
-    def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
         event = self.peek_event()  # type: ignore[no-untyped-call]
         if isinstance(event, yaml.AliasEvent):
             raise _Rejected(event.start_mark, f"alias *{event.anchor} is not allowed", "repeat the value instead")

@@ -195,7 +195,7 @@ def other_server(kubeconfig: str, expected_url: str) -> str | None:
             host_without_credentials = server.netloc.rpartition("@")[2]
             return f"the server {server.scheme}://{host_without_credentials}{server.path}"
         redirections = [key for key in ("proxy-url", "tls-server-name") if cluster.get(key)]
-    except (yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError, RecursionError):
+    except yaml.YAMLError, LookupError, TypeError, ValueError, AttributeError, RecursionError:
         return None
     return " and ".join(redirections) if redirections else None
 

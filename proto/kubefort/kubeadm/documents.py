@@ -82,7 +82,7 @@ def equivalent(first: object, second: object) -> bool:
     if isinstance(first, Mapping) and isinstance(second, Mapping):
         return first.keys() == second.keys() and all(equivalent(first[key], second[key]) for key in first)
     if isinstance(first, list) and isinstance(second, list):
-        return len(first) == len(second) and all(map(equivalent, first, second))
+        return len(first) == len(second) and all(map(equivalent, first, second, strict=True))
     if first == second:
         return True
     # Both must be read as the same kind of value, because 1m is a minute and also a thousandth.

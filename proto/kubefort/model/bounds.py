@@ -14,15 +14,13 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Annotated, Any, TypeVar, cast, get_type_hints
+from typing import Annotated, Any, cast, get_type_hints
 
 import msgspec
 
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.text import one_line, printable
-
-T = TypeVar("T")
 
 MAX_STATUS_BYTES = 128 << 10
 MAX_EVENT_BYTES = 16 << 10
@@ -102,7 +100,7 @@ Short = Annotated[str, Limit(text=253)]
 _DEFAULT = Limit()
 
 
-def bounded(value: T, max_bytes: int, what: str, limit: Limit = _DEFAULT) -> T:
+def bounded[T](value: T, max_bytes: int, what: str, limit: Limit = _DEFAULT) -> T:
     """Return `value` within its limits and, once encoded, within `max_bytes`. Raises InvalidInput."""
     for divisor in _SHRINK_DIVISORS:
         try:
@@ -119,7 +117,7 @@ def encode(value: object, max_bytes: int) -> bytes:
     return document.encode(bounded(value, max_bytes, "the report"))
 
 
-def decode(data: bytes, kind: type[T], max_bytes: int, what: str, limit: Limit = _DEFAULT) -> T:
+def decode[T](data: bytes, kind: type[T], max_bytes: int, what: str, limit: Limit = _DEFAULT) -> T:
     """Decode and bound a document from a host. Raises InvalidInput with a message that starts with `what`."""
     if len(data) > max_bytes:
         raise InvalidInput(f"{what} has {len(data)} bytes, expected at most {max_bytes}")

@@ -6,13 +6,11 @@ import contextlib
 import enum
 import functools
 from types import UnionType
-from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin
 
 import msgspec
 
 from kubefort.errors import InvalidInput
-
-T = TypeVar("T")
 
 Object = dict[str, Any]
 """A Kubernetes object, or a part of one, as JSON data."""
@@ -32,7 +30,7 @@ def encode(document: object) -> bytes:
         return json.dumps(msgspec.to_builtins(document, order="sorted"), ensure_ascii=False).encode(errors="replace")
 
 
-def decode(data: bytes | str, kind: type[T], what: str) -> T:
+def decode[T](data: bytes | str, kind: type[T], what: str) -> T:
     """Decode a document from JSON. Raises InvalidInput with a message that starts with `what`."""
     try:
         return msgspec.json.decode(data, type=kind)
@@ -40,7 +38,7 @@ def decode(data: bytes | str, kind: type[T], what: str) -> T:
         raise InvalidInput(f"{what}: {error}") from error
 
 
-def decode_response(data: bytes, kind: type[T], what: str) -> T:
+def decode_response[T](data: bytes, kind: type[T], what: str) -> T:
     """Decode like `decode`, but allow for a coordinator that is newer than its client.
 
     Unknown fields are ignored. An unknown value of an enum or a Literal is kept as a plain string.

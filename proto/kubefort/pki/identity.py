@@ -202,7 +202,7 @@ def _fetch_unverified_chain(address: str, timeout: float) -> list[bytes]:
 
 def _check_time(chain: list[Certificate]) -> None:
     """Raise Refused if the local clock is outside a certificate's validity period. TLS would not give the reason."""
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     for certificate in chain:
         begin = certificate.not_valid_before_utc
         end = certificate.not_valid_after_utc
@@ -269,7 +269,7 @@ class Identity:
         """Return the remaining fraction of the certificate's validity period, which is negative after it expires."""
         certificate = load_certificate(self.certificate)
         lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
-        return (certificate.not_valid_after_utc - datetime.datetime.now(datetime.timezone.utc)) / lifetime
+        return (certificate.not_valid_after_utc - datetime.datetime.now(datetime.UTC)) / lifetime
 
 
 def _is_replicated(address: str) -> bool:

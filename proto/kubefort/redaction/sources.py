@@ -65,7 +65,7 @@ def of_host(root: Path) -> Iterator[bytes]:
         spec = _below(root, paths.SPEC).read_bytes()
         try:
             yield from in_settings(msgspec.json.decode(spec))
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             # A damaged spec still has its secrets.
             yield from _in_private_text(spec.decode(errors="replace"))
     yield from in_settings(stored(root, "SELECT body FROM documents WHERE kind IN ('cluster', 'operation')"))

@@ -55,7 +55,7 @@ def is_torn(content: bytes) -> bool:
         return pem_starts > pem_ends
     try:
         json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True
     return False
 

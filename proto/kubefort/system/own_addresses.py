@@ -58,7 +58,7 @@ async def assigned() -> list[Assigned]:
         result = await run("ip", "-json", "address", "show", "scope", "global", "up", timeout=10)
         for link in json.loads(result.stdout or "[]"):
             addresses += _addresses_of_link(link)
-    except (CommandFailed, ValueError):
+    except CommandFailed, ValueError:
         return []
     return addresses
 

@@ -81,7 +81,7 @@ async def output_or_empty(*argv: str, timeout: float = 10.0) -> str:
         return ""
 
 
-async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
+async def stream(*argv: str) -> AsyncGenerator[bytes]:
     """Yield a command's output in chunks, buffering no more than the pipe holds.
 
     There is no timeout. The process is killed when the generator is closed (contextlib.aclosing). Raises
@@ -102,7 +102,7 @@ async def stream(*argv: str) -> AsyncGenerator[bytes, None]:
         raise CommandFailed(argv, code, "", stderr.decode(errors="replace"))
 
 
-async def stream_lines(*argv: str) -> AsyncGenerator[bytes, None]:
+async def stream_lines(*argv: str) -> AsyncGenerator[bytes]:
     """Yield the complete lines of a trusted command's output, without their line breaks. See `stream`."""
     unfinished_line = b""
     async with contextlib.aclosing(stream(*argv)) as chunks:

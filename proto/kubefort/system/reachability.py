@@ -21,7 +21,7 @@ async def is_reachable(address: str, timeout: float = TIMEOUT_S) -> bool:
         _, writer = await within(timeout, asyncio.open_connection(address, KUBELET_PORT))
     except ConnectionRefusedError:
         return True
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False
     writer.close()
     return True

@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Iterator
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _CANCELLATION_S = 5.0
 """The most seconds to wait for work to end after it was cancelled."""
 
 
-async def within(seconds: float, work: Awaitable[T]) -> T:
+async def within[T](seconds: float, work: Awaitable[T]) -> T:
     """Await `work` for at most `seconds`; then cancel it and raise TimeoutError.
 
     Unlike asyncio.wait_for, this does not wait without end for work that ignores its cancellation.

@@ -6,7 +6,7 @@ Times are Unix times. A `key` is NAMESPACE/NAME, or the name of an object withou
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Literal, TypeVar
+from typing import Literal
 
 from msgspec import Struct
 
@@ -211,10 +211,7 @@ class History(Struct):
         return list(removed.values())
 
 
-S = TypeVar("S", bound=State)
-
-
-def before(states: Iterable[S], time: float) -> dict[str, S]:
+def before[S: State](states: Iterable[S], time: float) -> dict[str, S]:
     """Return the state of each object that existed just before `time`, by key."""
     latest = {}
     for state in states:

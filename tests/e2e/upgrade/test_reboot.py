@@ -50,7 +50,7 @@ def last_reboot(operator: Operator) -> dict[str, Any]:
     """Return the newest reboot operation, or {} while the coordinator's host is down."""
     try:
         operations = json.loads(operator.first.run("kfctl", "operation", "list", "-o", "json"))
-    except (HostOff, CommandError):
+    except HostOff, CommandError:
         return {}
     return max((each for each in operations if each["kind"] == "reboot"), key=lambda each: each["created"], default={})
 

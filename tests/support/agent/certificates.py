@@ -12,7 +12,7 @@ from cryptography.x509.oid import NameOID
 from kubefort.kubeadm.certificates import Certificate
 from kubefort_agent.system import CoordinatorSource
 
-NOW = datetime.datetime.now(datetime.timezone.utc)
+NOW = datetime.datetime.now(datetime.UTC)
 
 
 class Signer(CoordinatorSource):

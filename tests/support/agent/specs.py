@@ -23,7 +23,8 @@ EXISTING = EtcdMembership((("cp1", "https://10.30.0.11:2380"), ("cp2", "https://
 
 
 def make_cluster(version: str = "v1.36.2", **changes: Any) -> Cluster:
-    return Cluster(version, **({"endpoint": "10.30.0.100:6443"} | changes))
+    settings: dict[str, Any] = {"endpoint": "10.30.0.100:6443", **changes}
+    return Cluster(version, **settings)
 
 
 def make_spec(cluster: Cluster | None = None, node: Node = CP1, **changes: Any) -> NodeSpec:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from tests.lab.shell import LabError
 from tests.support.cluster import checks
@@ -41,7 +41,7 @@ def heartbeats(operator: Operator, since: float | None = None) -> None:
     Args:
         since: Earliest renewal that counts, in seconds since the epoch (default: now). Lab hosts share one clock.
     """
-    mark = f"{datetime.fromtimestamp(since or time.time(), timezone.utc):%Y-%m-%dT%H:%M:%S.%fZ}"
+    mark = f"{datetime.fromtimestamp(since or time.time(), UTC):%Y-%m-%dT%H:%M:%S.%fZ}"
 
     def renewed() -> bool:
         leases = operator.get("leases", "--namespace=kube-node-lease")["items"]

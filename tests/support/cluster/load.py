@@ -216,7 +216,7 @@ class Load:
                     version = event["object"]["metadata"]["resourceVersion"]
                     if event["type"] != "BOOKMARK":
                         callback(event["type"], event["object"])
-            except (OSError, http.client.HTTPException, ValueError):
+            except OSError, http.client.HTTPException, ValueError:
                 self._stop.wait(0.2)
             finally:
                 connection.close()

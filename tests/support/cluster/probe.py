@@ -102,7 +102,7 @@ class Probe(Answers):
                     self.answers.append(time.monotonic())
                 else:
                     self.failures += 1
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 self.failures += 1
             finally:
                 connection.close()

@@ -261,7 +261,7 @@ class Host:
             try:
                 certificates = self.certificates()
                 self._fetch_secrets(spec)
-            except (KubefortError, sqlite3.Error):  # the coordinator has just stopped: this stream breaks, too
+            except KubefortError, sqlite3.Error:  # the coordinator has just stopped: this stream breaks, too
                 return
             status = NodeStatus(
                 spec.generation,

@@ -55,7 +55,7 @@ class CertificateAuthority:
         self.pem = _pem(certificate.sign(self._key, hashes.SHA256()))
 
     def _builder(self, subject: x509.Name, key: Any) -> x509.CertificateBuilder:
-        now = datetime.datetime.now(datetime.timezone.utc)
+        now = datetime.datetime.now(datetime.UTC)
         return (
             x509.CertificateBuilder()
             .subject_name(subject)

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.network.routes import RouteTable, digest_of
@@ -24,7 +24,6 @@ from kubefort_agent.system.network import firewall
 from tests.support.netns.hosts import sh
 from tests.support.netns.switch import inside
 
-T = TypeVar("T")
 Socket = socket.socket
 SUBNETS = ("10.0.0.0/11", "fd00:0:1::/48")
 _NETWORKS = itertools.count()
@@ -41,7 +40,7 @@ class Namespace:
     def sh(self, script: str) -> str:
         return sh("ip", "netns", "exec", self.name, "sh", "-ec", script)
 
-    def run(self, work: Callable[[], Awaitable[T]]) -> T:
+    def run[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Run a coroutine in the namespace, and return its result or raise its exception."""
 
         async def caught() -> Any:

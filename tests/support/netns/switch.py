@@ -12,15 +12,12 @@ import struct
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from tests.support.netns.hosts import Host
 
 _CLONE_NEWNET = 0x40000000
 _GET_FLAGS, _SET_FLAGS, _UP = 0x8913, 0x8914, 1
 _VRRP = 112
-
-T = TypeVar("T")
 
 
 class Link:
@@ -71,7 +68,7 @@ def _listener(address: str) -> socket.socket:
     return listener
 
 
-def inside(namespace: str, make: Callable[[], T]) -> T:
+def inside[T](namespace: str, make: Callable[[], T]) -> T:
     """Call `make` in a network namespace and return its result. A socket created there stays in that namespace.
 
     The call runs in a new thread, so that only that thread changes its namespace.

@@ -11,11 +11,8 @@ import subprocess
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 from tests.support.pdeathsig import MORTAL
-
-T = TypeVar("T")
 
 
 class Process:
@@ -79,7 +76,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-async def eventually(
+async def eventually[T](
     attempt: Callable[[], Awaitable[T]],
     *processes: Process,
     seconds: float = 90.0,

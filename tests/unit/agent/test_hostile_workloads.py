@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import gzip
 import os
+from compression import zstd
 from pathlib import Path
 
 import pytest
-from compression import zstd
 from kubefort.model.reports import crash_signatures
 from kubefort.system import files
 from kubefort.system.mounts import Mounts

@@ -11,10 +11,10 @@ import tarfile
 import threading
 import zipfile
 from collections.abc import Iterator
+from compression import zstd
 from pathlib import Path
 
 import pytest
-from compression import zstd
 
 from tests.lab import artifacts, conda, download
 from tests.lab.shell import LabError

@@ -199,7 +199,7 @@ def certificate(directory: Path, name: str) -> tuple[Path, Path]:
     """Create a self-signed certificate for `name`, and return the paths of the certificate and the key."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
-    now = datetime.datetime.now(datetime.timezone.utc)
+    now = datetime.datetime.now(datetime.UTC)
     built = (
         x509.CertificateBuilder()
         .subject_name(subject)

@@ -77,7 +77,7 @@ async def announced(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
         path = f"/api/v1/nodes/{spec.node.name}?resourceVersion=0"  # from the cache, not from etcd
         node = await kubelet_api.read(host, spec, path, MAX_NODE_BYTES)
         address = ipaddress.ip_address(node["metadata"]["annotations"][COORDINATOR_ADDRESS])
-    except (KubefortError, ValueError, LookupError, TypeError):
+    except KubefortError, ValueError, LookupError, TypeError:
         return ()
     return (host_port(str(address), paths.FLEET_PORT),)
 

@@ -7,7 +7,7 @@ import contextlib
 import os
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO
 from weakref import WeakValueDictionary
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
@@ -27,8 +27,7 @@ CALL_TIMEOUT = 30.0
 CHUNK_TIMEOUT = 60.0
 POLL_S = 0.1
 
-T = TypeVar("T")
-Method = Callable[..., Awaitable[T]]
+type Method[T] = Callable[..., Awaitable[T]]
 
 _log = log.get("coordinator-client")
 
@@ -65,7 +64,7 @@ class CoordinatorClient(CoordinatorSource):
     def is_connected(self) -> bool:
         return self._stub() is not None
 
-    async def on_stream_loop(self, work: Coroutine[Any, Any, T]) -> T:
+    async def on_stream_loop[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Await `work` on the event loop of the stream, from any thread."""
         return await (on_loop(self._loop, work) if self._loop else work)
 
@@ -76,7 +75,9 @@ class CoordinatorClient(CoordinatorSource):
             raise not_reached(description)
         return stub
 
-    async def _call(self, description: str, method: Callable[[FleetServiceAsyncStub], Method[T]], request: object) -> T:
+    async def _call[T](
+        self, description: str, method: Callable[[FleetServiceAsyncStub], Method[T]], request: object
+    ) -> T:
         stub = self._require_stub(description)
         with translated():
             return await _await_call(method(stub)(request, timeout=CALL_TIMEOUT))
@@ -86,7 +87,7 @@ class CoordinatorClient(CoordinatorSource):
             await asyncio.sleep(POLL_S)
         return self._stub()
 
-    async def _retry_after_reconnect(self, fetch: Callable[[], Awaitable[T]]) -> T:
+    async def _retry_after_reconnect[T](self, fetch: Callable[[], Awaitable[T]]) -> T:
         """Run `fetch`, and repeat it once if it fails because the stream was replaced.
 
         That is a normal case: the spec that starts further coordinators makes the agent both reconnect and copy the
@@ -206,7 +207,7 @@ async def _append_chunks(
         call.cancel()
 
 
-async def _await_call(call: Awaitable[T]) -> T:
+async def _await_call[T](call: Awaitable[T]) -> T:
     """Await a call. Closing its channel cancels it; raise Unavailable then, instead of cancelling the caller."""
     task = asyncio.ensure_future(call)
     try:

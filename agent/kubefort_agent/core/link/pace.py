@@ -34,7 +34,7 @@ class SavedPace(msgspec.Struct):
 def _load(path: Path | None) -> SavedPace:
     try:
         return msgspec.json.decode(path.read_bytes(), type=SavedPace) if path else SavedPace()
-    except (OSError, msgspec.DecodeError, RecursionError):
+    except OSError, msgspec.DecodeError, RecursionError:
         return SavedPace()
 
 

@@ -122,7 +122,7 @@ async def _send(
             await within(ACCEPT_S, answered.wait())
         async for request in requests:
             await call.write(request)
-    except (AioRpcError, asyncio.InvalidStateError):
+    except AioRpcError, asyncio.InvalidStateError:
         return
     except Exception:  # noqa: BLE001 - the agent must keep managing the host
         _log.error("internal error in kubefort-agent", trace=traceback.format_exc())

@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from kubefort.disks import DataDirectory, Disks
@@ -26,8 +26,6 @@ from kubefort_agent.core.resources.undo_files import UndoStep
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker
 from kubefort_agent.system.runtimes.containerd_config import locations
-
-T = TypeVar("T")
 
 TIMEOUT_S = 120.0
 """Longer than the 90 s for which systemd waits for the device of an automatic mount."""
@@ -73,7 +71,7 @@ class DataGate:
         self._report.waits_for_disk = blocker is not None
         return blocker
 
-    async def _in_thread(self, work: Callable[[NodeSpec], T], spec: NodeSpec) -> T:
+    async def _in_thread[T](self, work: Callable[[NodeSpec], T], spec: NodeSpec) -> T:
         """Run `work` in a thread. Raises TimedOut after TIMEOUT_S, and at once while an earlier call still hangs."""
         earlier_call_hangs = self._thread_call is not None and not self._thread_call.done()
         if not earlier_call_hangs:

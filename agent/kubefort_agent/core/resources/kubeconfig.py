@@ -101,7 +101,7 @@ class Kubeconfig(Resource):
         """Return a valid certificate and key: from the current file, from the cache, or newly issued."""
         try:
             current = parse_kubeconfig(host.path(self.path).read_bytes())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             current = None
         if current is not None and current.certificate:
             faults = await host.pki.faults(current.certificate, current.key, ca, self.certificate)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Iterable
-from typing import TypeVar
 
 from kubefort.findings import WATCHER_FAILED
 from kubefort.model.hosts.spec import NodeSpec
@@ -15,8 +14,6 @@ from kubefort.system.supervisor import Supervisor
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.watchers.conditions import ConditionWatcher
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
-
-W = TypeVar("W", bound=HostWatcher)
 
 MAX_ERROR_CHARS = 400
 
@@ -29,7 +26,7 @@ class Watchers:
         self._report = scope.report
         self.supervisor = Supervisor(self._report_failures)
 
-    def __getitem__(self, kind: type[W]) -> W:
+    def __getitem__[W: HostWatcher](self, kind: type[W]) -> W:
         return next(watcher for watcher in self._watchers if isinstance(watcher, kind))
 
     async def run(self) -> None:

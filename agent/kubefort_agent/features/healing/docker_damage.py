@@ -155,7 +155,7 @@ def _is_valid(file: Path) -> bool:
             json.loads(file.read_bytes())
         elif b"\0" in file.read_bytes():
             return False
-    except (bolt.Damaged, ValueError):
+    except bolt.Damaged, ValueError:
         return False
     return True
 
@@ -319,7 +319,7 @@ def _has_layer(config_file: Path, layer: str) -> bool:
     """Return whether an image's configuration is valid and lists the layer."""
     try:
         return layer in chain_ids(json.loads(_read_text(config_file))["rootfs"]["diff_ids"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return False
 
 

@@ -14,8 +14,8 @@ import resource
 import stat
 import tarfile
 import zlib
-from compression import zstd
 from collections.abc import Iterator, Sequence
+from compression import zstd
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -211,7 +211,7 @@ def _entry_problem(directory: str, tar: tarfile.TarFile, entry: tarfile.TarInfo)
         return None
     try:
         status = os.lstat(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return "is missing"
     if entry.issym():
         is_same_link = stat.S_ISLNK(status.st_mode) and os.readlink(path) == entry.linkname

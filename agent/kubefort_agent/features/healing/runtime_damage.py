@@ -230,7 +230,7 @@ class ContainerdWatcher(HostWatcher):
     async def _has_lost_data(self, store: ContainerdStore, image: str) -> bool:
         try:
             return await within(MAX_SECONDS, self._repair.has_lost_data(store, image))
-        except (KubefortError, OSError):  # the verification says why
+        except KubefortError, OSError:  # the verification says why
             return True
 
     async def _verify(self, store: ContainerdStore, spec: NodeSpec) -> None:

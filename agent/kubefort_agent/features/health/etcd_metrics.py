@@ -84,6 +84,6 @@ class EtcdMetricsWatcher(HostWatcher):
             return ()
         try:
             self._samples.append(Metrics.of(read_metrics(health_address("etcd", spec))))
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None  # etcd's condition already reports this
         return warnings(self._samples[0], self._samples[-1])

@@ -204,7 +204,7 @@ async def is_proxy_stale(spec: NodeSpec) -> bool:
     address = host_port(*proxy_address(spec.cluster, "metricsBindAddress"))
     try:
         text = await within(http.TIMEOUT, asyncio.to_thread(http.read_metrics, address, http.TIMEOUT))
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return True
     synced_labels = _PROXY_SYNCED.findall(text)
     # Older versions have one value for both families, without labels.

@@ -156,7 +156,7 @@ def _full_conntrack_table(host: Host) -> Check | None:
     try:
         used = int(host.path(_CONNTRACK + "count").read_text())
         limit = int(host.path(_CONNTRACK + "max").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     if limit <= 0 or used < _CONNTRACK_FULL_RATIO * limit:
         return None

@@ -82,7 +82,7 @@ async def _send_log(call: StreamUnaryCall[SendLogRequest, SendLogResponse], requ
         await call.write(final_message)
         await call.done_writing()
         await call
-    except (AioRpcError, asyncio.InvalidStateError):
+    except AioRpcError, asyncio.InvalidStateError:
         pass  # the call has ended
     except Exception:  # noqa: BLE001 - the agent must keep managing the host
         _log.error("internal error in kubefort-agent", trace=traceback.format_exc())

@@ -64,7 +64,7 @@ class _PortProbe:
                     writer.transport.abort()
             except ConnectionRefusedError:
                 self.state = "refused"
-            except (ConnectionResetError, BrokenPipeError):
+            except ConnectionResetError, BrokenPipeError:
                 self.state = "answered"
             except OSError as error:
                 if error.errno not in _NO_ANSWER:

@@ -99,7 +99,7 @@ async def has_endpoint(address: str, port: int) -> bool | None:
         # Ignore the status code: it is also 503 if kube-proxy is behind with other Services.
         _, _, body = response.partition(b"\r\n\r\n")
         return msgspec.json.decode(body, type=_Health).local_endpoints > 0
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

@@ -11,7 +11,7 @@ import contextlib
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from kubefort import findings
 from kubefort.errors import InvalidInput, KubefortError
@@ -34,8 +34,6 @@ from kubefort_agent.features.reboot import os_update
 from kubefort_agent.features.shutdown import pod_stop, stop_orders, volumes
 from kubefort_agent.system import Host, boot
 from kubefort_agent.system.runtimes import cri, docker
-
-T = TypeVar("T")
 
 ETCD = "etcd"
 SERVERS = (*(name for name in CONTROL_PLANE_COMPONENTS if name != ETCD), *BALANCERS)
@@ -166,7 +164,7 @@ class ClusterShutdown:
                 async with asyncio.timeout(self._schedule.limit(previous_step) - time.monotonic()):
                     await self._order_received.wait()
 
-    async def _attempt(self, action: str, work: Awaitable[T], limit: float) -> T | None:
+    async def _attempt[T](self, action: str, work: Awaitable[T], limit: float) -> T | None:
         """Run `work` until `limit`, in monotonic seconds. Return None if it fails: no failure stops the shutdown."""
         task = asyncio.ensure_future(work)
         try:
@@ -256,7 +254,7 @@ class ClusterShutdown:
         try:
             async with asyncio.timeout(KUBELET_STOP_S):
                 await self._host.systemd.stop(KUBELET)
-        except (KubefortError, TimeoutError):
+        except KubefortError, TimeoutError:
             await self._host.systemd.kill(KUBELET)  # the stop job is queued, so systemd does not restart it
 
     async def _released_volumes(self, tier: Step, limit: float) -> list[list[str]]:

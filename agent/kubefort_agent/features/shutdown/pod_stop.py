@@ -138,7 +138,7 @@ def _decode_annotation(container: api_pb2.Container, name: str, expected_type: A
     text = container.annotations.get(f"io.kubernetes.container.{name}", "")
     try:
         return msgspec.json.decode(text, type=expected_type)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -51,7 +51,7 @@ def load(host: Host) -> dict[str, pod_stop.StopOrder]:
     """Return the saved orders by the UID of the pod, or none if they cannot be read."""
     try:
         return decode(host.path(FILE).read_bytes(), dict[str, pod_stop.StopOrder], str(FILE))
-    except (OSError, InvalidInput):
+    except OSError, InvalidInput:
         return {}
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 from kubefort.kubeadm.run_modes import VIP
@@ -13,8 +13,6 @@ from kubefort.model.network.vip import VipEvent
 from kubefort_agent.core.reconcile.grace import GracePeriods
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.vip import client
-
-T = TypeVar("T")
 
 INTERVAL_S = 2.0
 MOVING_INTERVAL_S = 0.5
@@ -123,7 +121,7 @@ class VipWatcher(HostWatcher):
             self._report.event("VipHealth", f"virtual IP {address}: {event.message}", kind=kind)
 
 
-def new_events(before: Sequence[T], after: Sequence[T]) -> Sequence[T]:
+def new_events[T](before: Sequence[T], after: Sequence[T]) -> Sequence[T]:
     """Return the items of `after` that follow `before`. Both are tails of one list, unless the process restarted."""
     for overlap in range(min(len(before), len(after)), 0, -1):
         if list(before[-overlap:]) == list(after[:overlap]):

@@ -348,7 +348,7 @@ def last_valid(root: Path, main: str) -> list[ContainerdConfigFile]:
 
     try:
         return load(root, main, text_of)
-    except (KubefortError, OSError):
+    except KubefortError, OSError:
         return [ContainerdConfigFile(main, {})]
 
 

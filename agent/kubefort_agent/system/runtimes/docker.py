@@ -8,7 +8,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from kubefort.errors import MALFORMED, KubefortError, TimedOut, Unavailable, describe
 from kubefort.model.hosts.log import LogLine, LogQuery
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from docker.models.images import Image
     from docker.types import LogConfig
 
-T = TypeVar("T")
 
 RECORDS = STATE / "docker-images"
 """Has a file for each image that the agent loaded, with the SHA-256 of its archive."""
@@ -94,7 +93,7 @@ def _image(client: DockerClient, ref: str) -> Image | None:
         return None
 
 
-async def _with_client(work: Callable[[DockerClient], T]) -> T:
+async def _with_client[T](work: Callable[[DockerClient], T]) -> T:
     def call() -> T:
         with _client() as client:
             return work(client)
@@ -284,7 +283,7 @@ async def _read_log(container: Container, query: LogQuery, *, since: float, foll
     try:
         async for batch in in_thread(line_batches):
             yield batch
-    except (asyncio.CancelledError, GeneratorExit):
+    except asyncio.CancelledError, GeneratorExit:
         stream.close()  # unblock the thread that is waiting for the next line
         raise
 

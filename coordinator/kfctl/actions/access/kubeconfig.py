@@ -42,7 +42,7 @@ def access(content: bytes) -> KubeconfigAccess | None:
         cas = [entry["cluster"]["certificate-authority-data"] for entry in document["clusters"]]
         certificates = [base64.b64decode(entry["user"]["client-certificate-data"]) for entry in document["users"]]
         return KubeconfigAccess(cas, [_user_name(certificate.decode()) for certificate in certificates])
-    except (yaml.YAMLError, TypeError, KeyError, ValueError, InvalidInput):
+    except yaml.YAMLError, TypeError, KeyError, ValueError, InvalidInput:
         return None
 
 

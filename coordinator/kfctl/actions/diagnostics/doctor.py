@@ -150,7 +150,7 @@ async def _check_components(*, has_quorum: bool) -> list[Finding]:
         spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
         result = await run("kubefort-agent", "health", check=False, timeout=30)
         conditions = document.decode(result.stdout, tuple[Condition, ...], "the output of `kubefort-agent health`")
-    except (KubefortError, OSError):
+    except KubefortError, OSError:
         return []  # not a member, not root, or no agent: other findings report that
     problems = []
     for condition in conditions:

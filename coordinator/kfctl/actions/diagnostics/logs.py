@@ -90,7 +90,7 @@ async def _read_log(
 
 async def merged(
     logs: Mapping[str, AsyncIterator[Lines]], quiet_s: float | None
-) -> AsyncGenerator[tuple[str, LogLine], None]:
+) -> AsyncGenerator[tuple[str, LogLine]]:
     """Yield (log name, line) from all logs in time order, buffering at most one batch per log.
 
     A log that is idle for `quiet_s` seconds is skipped until it has new lines. With None, wait for every log.
@@ -147,7 +147,7 @@ def _printable_line(text: str) -> str:
 
 
 def _rfc3339(time: float) -> str:
-    moment = datetime.datetime.fromtimestamp(time, datetime.timezone.utc)
+    moment = datetime.datetime.fromtimestamp(time, datetime.UTC)
     return moment.isoformat(timespec="microseconds").replace("+00:00", "Z")
 
 

@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operations.operation import OperationState
@@ -28,8 +27,6 @@ from kfctl.local.enrolment import (
 )
 from kfctl.output.formatting import duration, print_result
 from kfctl.output.progress import Reporter, follow, raise_unless_succeeded, reporter
-
-T = TypeVar("T")
 
 _JOINING_KINDS = ("bootstrap", "adopt", "join")
 NOTE_INTERVAL_S = 60.0
@@ -59,7 +56,7 @@ class NoLeader(Unavailable):
     """None of several coordinators answers, as during an election."""
 
 
-async def at_leader(options: JoinOptions, attempt: Callable[[JoinOptions], Awaitable[T]]) -> T:
+async def at_leader[T](options: JoinOptions, attempt: Callable[[JoinOptions], Awaitable[T]]) -> T:
     """Call `attempt` with one coordinator after another until one answers, because only the leader listens.
 
     Raises Unavailable with all causes if none answers.
@@ -96,7 +93,7 @@ async def _other_coordinators(options: JoinOptions) -> list[JoinTarget]:
     return [target for target in distinct_targets if target != options.target]
 
 
-async def when_available(attempt: Callable[[], Awaitable[T]], wait_s: float, note: Callable[[str], None]) -> T:
+async def when_available[T](attempt: Callable[[], Awaitable[T]], wait_s: float, note: Callable[[str], None]) -> T:
     """Repeat `attempt` for up to `wait_s` seconds while it raises Unavailable, and return its result.
 
     During an election, wait for at least ELECTION_WAIT_S. Call `note` with the cause every NOTE_INTERVAL_S.

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -46,8 +46,6 @@ from kfctl.cli.source_options import Sources
 from kfctl.output import losses
 from kfctl.output.formatting import clock, columns, duration, echo_json, elapsed
 from kfctl.output.progress import reporter
-
-U = TypeVar("U", bound=UpgradeArguments)
 
 KINDS = ("upgrade", "upgrade-component")
 MAX_ROWS = 100
@@ -243,7 +241,7 @@ def _losses_to_confirm(plan: Plan, *, is_admin: bool) -> tuple[Loss, ...]:
     return confirmable
 
 
-def _without_drain_consent(request: U) -> U:
+def _without_drain_consent[U: UpgradeArguments](request: U) -> U:
     """Return the request without the consent to delete emptyDir data, which needs the role admin in an upgrade."""
     return replace(request, drain=replace(request.drain, confirmed=False))
 

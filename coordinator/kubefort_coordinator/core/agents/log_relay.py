@@ -53,7 +53,7 @@ class LogRelay:
         """Return the requests that a host has not yet responded to."""
         return [request for request in self._requests.values() if request.host == host and not request.source.done()]
 
-    async def read(self, host: str, query: LogQuery) -> AsyncGenerator[bytes, None]:
+    async def read(self, host: str, query: LogQuery) -> AsyncGenerator[bytes]:
         """Yield chunks of encoded log lines. Raises the agent's error, or Unavailable if the agent disconnects."""
         request = LogRequest(host, query)
         self._requests[request.id] = request

@@ -7,7 +7,6 @@ import secrets
 import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from kubefort.errors import InvalidInput
 from kubefort.model.hosts import connectivity
@@ -25,12 +24,9 @@ from kubefort_coordinator.core.agents.traffic_pause import TrafficPauses
 from kubefort_coordinator.core.util import background, mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 
-Question = TypeVar("Question")
-Answer = TypeVar("Answer")
-
 
 @dataclass(frozen=True)
-class _OpenQuestion(Generic[Question, Answer]):
+class _OpenQuestion[Question, Answer]:
     """A question, and the future on which its caller waits."""
 
     id: str
@@ -38,7 +34,7 @@ class _OpenQuestion(Generic[Question, Answer]):
     answer: asyncio.Future[Answer]
 
 
-class RemoteChecks(Generic[Question, Answer]):
+class RemoteChecks[Question, Answer]:
     """Matches check requests with agents' responses. `notifier` wakes a host's stream for a new request.
 
     No spec changes, and nothing is stored.

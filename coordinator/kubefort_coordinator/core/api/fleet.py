@@ -576,7 +576,7 @@ def _has_backup_addresses(records: Records, spec: NodeSpec) -> bool:
 
 async def _send_file(
     coordinator: Coordinator, host: str, path: Path, offset: int, limiter: RateLimiter
-) -> AsyncGenerator[wire.FetchArtifactResponse, None]:
+) -> AsyncGenerator[wire.FetchArtifactResponse]:
     """Yield the file from `offset` on, in the host's time slices (see artifacts/downloads.py) and rate limits.
 
     Each wait begins with an empty chunk. The interceptors hold on to the last message that was yielded, so a waiting

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 from kubefort.errors import InvalidInput
@@ -21,15 +21,13 @@ from kubefort_coordinator.core.api.authorization import CALLER, check_key
 from kubefort_coordinator.core.api.host_input import check_message
 from kubefort_coordinator.core.context import Coordinator
 
-S = TypeVar("S", bound=type)
-
 MAX_REQUEST_BYTES = bounds.MAX_ANSWER_BYTES + 1024
 COSTS = {"Connect": 5, "SignCertificate": 2, "RenewIdentity": 30, "WatchOwnOperation": 10, "AnnounceShutdown": 10}
 """The units for calls that sign, or write to the store. Any other call costs 1."""
 LOG_MESSAGE_COST = 8
 
 
-def limited(service: S) -> S:
+def limited[S: type](service: S) -> S:
     """Limit each RPC of a class that keeps its Coordinator in `_coordinator`. Operators are not limited."""
     for name, method in list(vars(service).items()):
         is_rpc = name[0].isupper() and inspect.isfunction(method)

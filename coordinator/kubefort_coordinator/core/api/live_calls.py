@@ -6,13 +6,11 @@ import asyncio
 import contextlib
 import contextvars
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from kubefort.errors import KubefortError
 
 from kubefort_coordinator.core.state.records.access import Records
-
-T = TypeVar("T")
 
 
 class Call:
@@ -23,7 +21,7 @@ class Call:
         self._context = contextvars.copy_context()
         self._error: KubefortError | None = None
         self._running: asyncio.Task[Any] | None = None
-        self._answers: AsyncGenerator[Any, None] | None = None
+        self._answers: AsyncGenerator[Any] | None = None
         self._closing: asyncio.Task[None] | None = None
 
     def recheck(self) -> None:
@@ -40,7 +38,7 @@ class Call:
                 # gRPC is writing an answer, which never ends if the peer has stopped reading.
                 self._closing = asyncio.create_task(self._answers.aclose(), context=self._context)
 
-    async def run(self, step: Callable[[], Awaitable[T]]) -> T:
+    async def run[T](self, step: Callable[[], Awaitable[T]]) -> T:
         """Run the handler, or one step of it. Raises the error of `check` as soon as the caller loses its access."""
         if self._error is not None:
             raise self._error
@@ -58,7 +56,7 @@ class Call:
         finally:
             self._running = None
 
-    async def stream(self, answers: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+    async def stream[T](self, answers: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Yield the answers of a handler. Close the handler when the caller loses its access, even between answers."""
         self._answers = answers
         try:

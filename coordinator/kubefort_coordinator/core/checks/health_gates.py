@@ -12,7 +12,6 @@ import os
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from kubefort.errors import KubefortError
@@ -29,8 +28,6 @@ from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.clients.kubernetes.metrics import Requests
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
-
-T = TypeVar("T")
 
 ERROR_RATIO_MARGIN = 0.01
 """Fraction of API requests that may fail in addition to the baseline error ratio."""
@@ -195,12 +192,12 @@ async def measure_problems(coordinator: Coordinator, ignored: Sequence[GateName]
     """Return the problems of a cluster in any state. A check that gets no answer is `unmeasured`."""
     unmeasured: set[str] = set()
 
-    async def measure(gate: GateName, read: Callable[[Coordinator], Awaitable[T]]) -> T | None:
+    async def measure[T](gate: GateName, read: Callable[[Coordinator], Awaitable[T]]) -> T | None:
         if gate in ignored:
             return None
         try:
             return await measured(read, coordinator)
-        except (KubefortError, TimeoutError):
+        except KubefortError, TimeoutError:
             unmeasured.add(gate)
             return None
 
@@ -220,7 +217,7 @@ async def measure_problems(coordinator: Coordinator, ignored: Sequence[GateName]
     )
 
 
-async def measured(read: Callable[[Coordinator], Awaitable[T]], coordinator: Coordinator) -> T:
+async def measured[T](read: Callable[[Coordinator], Awaitable[T]], coordinator: Coordinator) -> T:
     """Repeat a failed read, so that one lost request does not turn off a gate. Raises its error, or TimeoutError."""
     async with asyncio.timeout(MEASURE_TIMEOUT_S):
         for pause in MEASURE_RETRIES_S:

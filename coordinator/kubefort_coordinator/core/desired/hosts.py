@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 
 from kubefort.errors import Refused
 from kubefort.model.hosts.spec import Stage
@@ -69,6 +69,6 @@ class HostQueries:
             until = max(self._records.require_host(name).paused_until for name in paused)
             raise Refused(
                 f"cannot change {', '.join(paused)}: "
-                f"paused until {datetime.fromtimestamp(until, timezone.utc):%Y-%m-%d %H:%M} UTC",
+                f"paused until {datetime.fromtimestamp(until, UTC):%Y-%m-%d %H:%M} UTC",
                 f"check with the operator who paused it, run `kfctl node unpause {paused[0]}`, then try again",
             )

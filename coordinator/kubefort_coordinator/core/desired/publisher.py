@@ -41,7 +41,7 @@ from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 
 if TYPE_CHECKING:
-    from typing_extensions import Unpack
+    from typing import Unpack
 
 LOG = log.get("coordinator")
 LOGGED_SPECS = 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from kubefort.model.document import Document, encode
@@ -15,8 +15,6 @@ from kubefort.model.text import printable_lines
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperationRecord
-
-D = TypeVar("D", bound=Document)
 
 ENDED_KEPT = 100
 """How many ended operations the journal keeps, apart from those that are still needed (see `prune`)."""
@@ -50,7 +48,7 @@ def stored(arguments: Document) -> dict[str, object]:
     return msgspec.json.decode(encode(arguments), type=dict[str, object])
 
 
-def arguments_of(record: OperationRecord, arguments_type: type[D]) -> D:
+def arguments_of[D: Document](record: OperationRecord, arguments_type: type[D]) -> D:
     """Return the journalled arguments of an operation as a document."""
     return msgspec.convert(record.arguments, arguments_type)
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
 from kubefort.errors import InvalidInput
 from kubefort.model.document import Document
@@ -27,7 +27,6 @@ from kubefort_coordinator.core.engine.concurrency import NOTHING, Interruption, 
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 
-A = TypeVar("A", bound=Document)
 Risk = Literal["none", "destructive", "refused"]
 
 
@@ -48,7 +47,7 @@ async def _nothing_to_report(arguments: Document, coordinator: Coordinator) -> t
 
 
 @dataclass(frozen=True, kw_only=True)
-class Admission(Generic[A]):
+class Admission[A: Document]:
     """Decides whether a request starts an operation. The members are called in this order.
 
     The first two may query the cluster, and are called only for an operator's request. The others change nothing.
@@ -69,7 +68,7 @@ class Admission(Generic[A]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Preview(Generic[A]):
+class Preview[A: Document]:
     """Tells the operator what an operation will do. No member changes anything.
 
     Attributes:
@@ -85,7 +84,7 @@ class Preview(Generic[A]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Lifecycle(Generic[A]):
+class Lifecycle[A: Document]:
     """Updates the coordinator state, in the transaction that journals the event.
 
     Attributes:
@@ -100,7 +99,7 @@ class Lifecycle(Generic[A]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Resumption(Generic[A]):
+class Resumption[A: Document]:
     """Says how a failed, aborted or paused operation continues.
 
     Attributes:
@@ -119,7 +118,7 @@ class Resumption(Generic[A]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Replanning(Generic[A]):
+class Replanning[A: Document]:
     """Adapts an operation to the hosts that were removed or added while it was stopped or queued.
 
     Attributes:
@@ -134,7 +133,7 @@ class Replanning(Generic[A]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Precedence(Generic[A]):
+class Precedence[A: Document]:
     """Makes exceptions to the order of operations that follows from their needs (see engine.concurrency).
 
     Attributes:
@@ -151,7 +150,7 @@ class Precedence(Generic[A]):
 
 
 @dataclass(frozen=True)
-class OperationType(Generic[A]):
+class OperationType[A: Document]:
     """A type of operation, with arguments of type A. The module's docstring lists the optional capabilities.
 
     Attributes:

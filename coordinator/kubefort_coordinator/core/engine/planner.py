@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Generic
+from typing import Any
 
 import msgspec
 from kubefort.errors import Refused
@@ -18,7 +18,7 @@ from kubefort.model.text import first_lines, printable_lines
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.concurrency import interruption
-from kubefort_coordinator.core.engine.operation import A, OperationType, with_live_warnings
+from kubefort_coordinator.core.engine.operation import OperationType, with_live_warnings
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util import off_loop
@@ -42,7 +42,7 @@ class Steps:
 
 
 @dataclass(frozen=True)
-class Planner(Generic[A]):
+class Planner[A: Document]:
     """A kind of request that needs several operations.
 
     Attributes:
@@ -64,7 +64,7 @@ class Planner(Generic[A]):
     confirmed: Callable[[A], Collection[str] | None] = lambda arguments: None
 
 
-async def preview(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator) -> Plan:
+async def preview[A: Document](planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator) -> Plan:
     """Return the plan without changing anything. Raises Refused or InvalidInput if `start` would."""
     steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
     states: list[OperationState] = []
@@ -104,7 +104,9 @@ async def _preview_queued(
     return msgspec.structs.replace(state, phases=phases, warnings=warnings)
 
 
-async def require_consent(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator) -> None:
+async def require_consent[A: Document](
+    planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator
+) -> None:
     """Raise Refused if the plan has a loss that the request does not confirm. A running request has been confirmed."""
     confirmed_messages = planner.confirmed(arguments)
     if confirmed_messages is None:
@@ -121,12 +123,14 @@ async def require_consent(planner: Planner[A], arguments: A, runner: Runner, coo
     _refuse_if_unconfirmed(unconfirmed)
 
 
-def _request_id(planner: Planner[A], arguments: A) -> str:
+def _request_id[A: Document](planner: Planner[A], arguments: A) -> str:
     """Return "<planner>:<digest>", by which OperationRecord.request recognizes a repeated request."""
     return f"{planner.name}:{hashlib.sha256(planner.identity(arguments)).hexdigest()}"
 
 
-def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator, requested_by: str = "") -> Plan:
+def start[A: Document](
+    planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordinator, requested_by: str = ""
+) -> Plan:
     """Journal all operations of the plan in one transaction. Raises Refused or InvalidInput before changing anything.
 
     If the same request is running, return its unfinished operations. If it has stopped, plan again, because the cluster
@@ -161,7 +165,7 @@ def start(planner: Planner[A], arguments: A, runner: Runner, coordinator: Coordi
     return Plan(states, steps.differences, steps.warnings, steps.removals, steps.kept, steps.etcd_steps)
 
 
-def _confirmed_steps(planner: Planner[A], arguments: A, coordinator: Coordinator) -> Steps:
+def _confirmed_steps[A: Document](planner: Planner[A], arguments: A, coordinator: Coordinator) -> Steps:
     """Plan the request. Raises Refused if the operator has yet to confirm one of its steps."""
     steps = planner.plan(arguments, coordinator)
     _refuse_if_unconfirmed(steps.unconfirmed)

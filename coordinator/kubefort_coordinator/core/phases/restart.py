@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import ClassVar
 
 from kubefort.model.text import format_names
@@ -17,7 +17,7 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 
 def now(coordinator: Coordinator) -> str:
     """Return the current time in RFC 3339 format, which identifies a restart request."""
-    return datetime.fromtimestamp(coordinator.clock(), timezone.utc).strftime("%Y-%m-%dT%H:%M:%SZ")
+    return datetime.fromtimestamp(coordinator.clock(), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 @dataclass(frozen=True)

@@ -129,7 +129,7 @@ def _key_usages(holder: x509.Certificate | x509.CertificateSigningRequest) -> se
 def _signed_by(certificate: x509.Certificate, signer: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(signer)
-    except (ValueError, TypeError, InvalidSignature):
+    except ValueError, TypeError, InvalidSignature:
         return False
     return True
 

@@ -166,7 +166,7 @@ class Tokens:
             self._limit.check(address, id)
             try:
                 return self._require_valid(token, spent_before=spent_before)
-            except (Refused, InvalidInput):
+            except Refused, InvalidInput:
                 self._limit.failed(address, id)
                 raise
         except (Refused, InvalidInput) as error:
@@ -185,11 +185,11 @@ class Tokens:
         if record is None or not is_secret_correct:
             raise Refused("this token is invalid", _HINT)
         if record.expires <= self._clock():
-            moment = datetime.datetime.fromtimestamp(record.expires, datetime.timezone.utc)
+            moment = datetime.datetime.fromtimestamp(record.expires, datetime.UTC)
             raise Refused(f"this token expired at {moment:%Y-%m-%d %H:%M:%S} UTC", _HINT)
         # A token that was created while the clock was ahead would stay valid for longer than its lifetime.
         if record.created > self._clock() + BACKDATED.total_seconds():
-            moment = datetime.datetime.fromtimestamp(record.created, datetime.timezone.utc)
+            moment = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
             raise Refused(
                 f"this token is not valid before {moment:%Y-%m-%d %H:%M:%S} UTC, when it was created",
                 f"check the coordinator's clock; if it is right, {_HINT}",

@@ -187,7 +187,7 @@ class RecordProblems(Phase):
 
         try:
             return await health_gates.measured(begin_first_batch, coordinator)
-        except (KubefortError, TimeoutError):
+        except KubefortError, TimeoutError:
             return None
 
 

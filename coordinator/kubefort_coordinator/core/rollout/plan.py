@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain, groupby, takewhile
-from typing import NamedTuple, TypeVar, get_args
+from typing import NamedTuple, get_args
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
@@ -35,7 +35,6 @@ from kubefort_coordinator.core.rules.forecast import InterchangeableHosts
 from kubefort_coordinator.core.rules.zones import NO_ZONES, Zones
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
-A = TypeVar("A", bound=RolloutOptions)
 Batch = tuple[str, ...]
 Step = Callable[[Batch], Iterable[Phase]]
 GATE = HealthGate.name
@@ -414,7 +413,9 @@ def _regroup(
     return own_batches + zones.batches(groups, size, largest)
 
 
-def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = None, first: Collection[str] = ()) -> A:
+def resolve[A: RolloutOptions](
+    options: A, coordinator: Coordinator, hosts: Iterable[str] | None = None, first: Collection[str] = ()
+) -> A:
     """Choose the hosts and their order, note their zones, expand `groups`, and find the workers to skip.
 
     The hosts are `hosts`, or else those of `options`, or else all. For `first`, see `rollout_order`.
@@ -438,7 +439,7 @@ def resolve(options: A, coordinator: Coordinator, hosts: Iterable[str] | None = 
     )
 
 
-def replan(options: A, coordinator: Coordinator) -> A:
+def replan[A: RolloutOptions](options: A, coordinator: Coordinator) -> A:
     """Update the hosts of a change to all hosts after joins and removals. One left out would change without a gate."""
     members = dict.fromkeys(host.name for host in coordinator.hosts.members())
     if not options.hosts or members.keys() == set(options.hosts):
@@ -446,7 +447,7 @@ def replan(options: A, coordinator: Coordinator) -> A:
     return msgspec.structs.replace(without_removed(options, coordinator), hosts=tuple(members))
 
 
-def without_removed(options: A, coordinator: Coordinator) -> A:
+def without_removed[A: RolloutOptions](options: A, coordinator: Coordinator) -> A:
     """Leave out the hosts that are no longer members. Before `resolve`, the groups still hold patterns."""
     members = {host.name: host for host in coordinator.hosts.members()}
 

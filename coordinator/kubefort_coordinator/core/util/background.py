@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _TASKS: set[asyncio.Task[Any]] = set()
 """The event loop keeps only weak references."""
 
 
-def start(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def start[T](work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start work that ends by itself. Its exception is dropped unless a caller still waits for the task."""
     task = asyncio.create_task(work)
     _TASKS.add(task)
@@ -28,7 +26,7 @@ def _retrieve_exception(task: asyncio.Task[Any]) -> None:
         task.exception()
 
 
-class Latest(Generic[T]):
+class Latest[T]:
     """The newest result of some work. `age` is the number of seconds since that run began."""
 
     def __init__(self) -> None:

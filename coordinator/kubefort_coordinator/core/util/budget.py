@@ -6,9 +6,7 @@ import asyncio
 import time
 import types
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 MAX_DEBT_S = 10.0
 
@@ -49,7 +47,7 @@ class TokenBucket:
             self.charge(cost)
 
     @types.coroutine
-    def timed(self, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
+    def timed[T](self, work: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
         """Await `work`, and charge the seconds for which it keeps the event loop from doing anything else.
 
         This does by hand what `await` does, so that it can time each step that `work` runs between two suspensions.

@@ -7,17 +7,14 @@ import itertools
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from kubefort.errors import KubefortError
-
-T = TypeVar("T")
 
 AT_ONCE = 64
 
 
 @dataclass(frozen=True)
-class FanOutResult(Generic[T]):
+class FanOutResult[T]:
     """The outcome of `fan_out`. Each host is in exactly one field, and each field is in the order of the request.
 
     Attributes:
@@ -31,7 +28,7 @@ class FanOutResult(Generic[T]):
     not_asked: tuple[str, ...]
 
 
-async def fan_out(
+async def fan_out[T](
     hosts: Iterable[str],
     work: Callable[[str], Awaitable[T]],
     *,
@@ -84,7 +81,7 @@ def _earliest(*deadlines: float | None) -> float | None:
     return min((deadline for deadline in deadlines if deadline is not None), default=None)
 
 
-def in_turns(items: Iterable[T], name: Callable[[T], str]) -> list[T]:
+def in_turns[T](items: Iterable[T], name: Callable[[T], str]) -> list[T]:
     """Return the first item of each namespace, then the second of each, and so on. `name` returns namespace/name.
 
     A caller that handles only the first items then serves every namespace, however many items one of them has.

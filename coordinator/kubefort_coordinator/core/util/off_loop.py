@@ -9,9 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 _RESULTS: ContextVar[dict[Hashable, Any] | None] = ContextVar("results", default=None)
 
@@ -25,7 +23,7 @@ class _ResultMissing(Exception):
         self.work = work
 
 
-async def run(function: Callable[[], T]) -> T:
+async def run[T](function: Callable[[], T]) -> T:
     """Call `function` in the event loop, and again after each `result` that it had to wait for."""
     results: dict[Hashable, Any] = {}
     while True:
@@ -40,7 +38,7 @@ async def run(function: Callable[[], T]) -> T:
         results[key] = await asyncio.to_thread(work)
 
 
-def result(key: Hashable, work: Callable[[], T]) -> T:
+def result[T](key: Hashable, work: Callable[[], T]) -> T:
     """Return the result of `work`, which blocks. `key` names all of its inputs. Outside of `run`, just call it."""
     results: dict[Hashable, T] | None = _RESULTS.get()
     if results is None:

@@ -329,7 +329,7 @@ async def _with_last_log_line(api: KubernetesClient, namespace: str, fault: PodF
         return fault
     try:
         log = await within(LOG_TIMEOUT_S, api.pod_log(namespace, fault.pod, fault.container))
-    except (KubefortError, TimeoutError):
+    except KubefortError, TimeoutError:
         return fault
     lines = termination_log(fault.container, log.splitlines())
     last_line = one_line(lines[-1]) if lines else None

@@ -307,7 +307,7 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
         options = RolloutOptions(gate=gate_settings(schedule))
         drain = hooks.PlannedDrain(hosts, drain_settings(schedule), maintenance=True, ends_pods=True, options=options)
         drain_blockers = await blockers.find(coordinator, drain, _PODS_TIMEOUT_S)
-    except (KubefortError, TimeoutError):
+    except KubefortError, TimeoutError:
         return ()
     return tuple(f"rebootSchedule: {blocker}" for blocker in drain_blockers)
 

@@ -141,6 +141,6 @@ def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:
     oldest = min((parse(version_of(record, host)) for host in coordinator.hosts.members()), key=sort_key)
     try:
         check_settings(settings.resolve(change, coordinator), coordinator, str(oldest))
-    except (InvalidInput, Refused):
+    except InvalidInput, Refused:
         return False
     return True

@@ -112,7 +112,7 @@ def last_backup(directory: Path, records: Records) -> BackupOverview | None:
     """Compare the last backup with the coordinator in `directory`; None if there is no readable receipt."""
     try:
         backed_up = document.decode((directory / RECEIPT).read_bytes(), Receipt, RECEIPT)
-    except (OSError, InvalidInput):
+    except OSError, InvalidInput:
         return None
     current = receipt(_read_irreplaceable_keys(directory), records, now=0.0)
     return BackupOverview(

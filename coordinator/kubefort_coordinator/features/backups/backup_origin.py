@@ -30,7 +30,7 @@ def ca_cert_hashes(state: Mapping[str, bytes]) -> list[str]:
         try:
             # This also fails if the public key in the file does not belong to the private one.
             public_key = serialization.load_pem_private_key(state[name], None).public_key()
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             continue
         encoded = public_key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
         hashes.append(f"sha256:{hashlib.sha256(encoded).hexdigest()}")

@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from kubefort.errors import KubefortError, Refused, describe
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from minio import Minio
     from urllib3 import PoolManager
 
-T = TypeVar("T")
 
 CONNECT_S = 10.0
 READ_S = 60.0
@@ -120,13 +119,13 @@ class Bucket:
         try:
             parser.read(path)
             return parser.get("default", "aws_access_key_id"), parser.get("default", "aws_secret_access_key")
-        except (configparser.Error, UnicodeError):
+        except configparser.Error, UnicodeError:
             raise KubefortError(
                 f"{path} is missing, or has no keys for {self}",
                 "create it with mode 0600 and three lines: [default], aws_access_key_id=..., aws_secret_access_key=...",
             ) from None
 
-    async def _call(self, work: Callable[[Minio], T]) -> T:
+    async def _call[T](self, work: Callable[[Minio], T]) -> T:
         return await asyncio.to_thread(self._run_with_client, work)
 
     def _proxy_arguments(self) -> dict[str, Any]:
@@ -154,7 +153,7 @@ class Bucket:
             "proxy_ssl_context": tls.client_context(),
         }
 
-    def _run_with_client(self, work: Callable[[Minio], T]) -> T:
+    def _run_with_client[T](self, work: Callable[[Minio], T]) -> T:
         """Call `work` with a new client, and translate its failures to KubefortError. Blocks."""
         import urllib3
         from minio import Minio

@@ -141,7 +141,8 @@ def plan(arguments: UpgradeArguments, coordinator: Coordinator, settings: Cluste
 
 def _etcd_upgrade(upgrade: UpgradeArguments, bundle: str, coordinator: Coordinator) -> UpgradeArguments:
     """Return the arguments that upgrade only etcd, to that of `bundle`, with the options of `upgrade`."""
-    options = msgspec.structs.asdict(upgrade) | {"version": bundle}
+    options = msgspec.structs.asdict(upgrade)
+    options["version"] = bundle
     return _with_planned_etcd(ComponentUpgradeArguments(**options, component="etcd"), coordinator)
 
 

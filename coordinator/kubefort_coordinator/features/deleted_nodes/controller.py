@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from datetime import datetime, timezone
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 from kubefort.errors import KubefortError
@@ -219,7 +219,7 @@ class DeletedNodeController(Controller):
 
     def _request_kubelet_restart(self, host: HostRecord) -> None:
         coordinator = self._coordinator
-        now = datetime.fromtimestamp(coordinator.clock(), timezone.utc)
+        now = datetime.fromtimestamp(coordinator.clock(), UTC)
         restarts = {**coordinator.records.require_host(host.name).restarts, "kubelet": f"{now:%Y-%m-%dT%H:%M:%SZ}"}
         coordinator.publisher.update_host(host.name, restarts=restarts)
 

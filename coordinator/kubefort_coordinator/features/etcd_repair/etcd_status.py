@@ -58,7 +58,7 @@ async def _list_members_by_url(
     etcd.endpoints = tuple(urls_with_leader)
     try:
         members = await within(TIMEOUT_S, etcd_members.list_members(etcd, coordinator.records))
-    except (KubefortError, TimeoutError):
+    except KubefortError, TimeoutError:
         return {}
     # A member may have answered at another URL than the one that it advertises.
     answered_at = {status.member_id: url for url, status in statuses.items() if status}

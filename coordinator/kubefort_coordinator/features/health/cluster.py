@@ -211,7 +211,7 @@ async def _has_network_policies(coordinator: Coordinator, *, routed: bool) -> bo
 
     try:
         return await within(REQUEST_TIMEOUT_S, read(_client(coordinator)))
-    except (KubefortError, TimeoutError):
+    except KubefortError, TimeoutError:
         return False  # the DNS failure stays an error
 
 

@@ -75,7 +75,7 @@ async def check_policies(api: KubernetesClient, pod_network: str) -> list[Findin
             page = await anext(api.pages("NetworkPolicy", api_version="networking.k8s.io/v1"))
             if not page or await has_enforcer(api):
                 return []
-    except (KubefortError, TimeoutError):
+    except KubefortError, TimeoutError:
         return [unchecked("whether network policies are enforced", "networkpolicies,daemonsets")]
     names = in_turns(map(full_name, page), str)
     if pod_network == "routed":

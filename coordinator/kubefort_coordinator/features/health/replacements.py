@@ -47,7 +47,7 @@ async def check(coordinator: Coordinator) -> list[Finding]:
         async with asyncio.timeout(READ_S):
             api = await ready_client(coordinator)
             namespaces = [namespace["metadata"]["name"] for namespace in await api.list("Namespace")]
-    except (KubefortError, TimeoutError):
+    except KubefortError, TimeoutError:
         return []  # the check of the API reports this
 
     read_namespace = functools.partial(_one_pod_per_workload, api)

@@ -28,7 +28,7 @@ async def check(coordinator: Coordinator) -> list[Finding]:
         return []
     try:
         return list(problems(await within(TIMEOUT_S, _read(coordinator))))
-    except (KubefortError, TimeoutError):
+    except KubefortError, TimeoutError:
         return []
 
 

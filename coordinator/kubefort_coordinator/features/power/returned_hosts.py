@@ -88,7 +88,7 @@ async def _runs_deleted_pods(kubernetes: KubernetesClient, name: str) -> bool | 
     """Return whether the kubelet still runs pods that were deleted, or None if it gives no usable answer."""
     try:
         return await within(KUBELET_TIMEOUT_S, out_of_service.runs_deleted_pods(kubernetes, name))
-    except (KubefortError, TimeoutError, RecursionError):
+    except KubefortError, TimeoutError, RecursionError:
         # The host writes the answer, so it can even be nested too deeply to parse.
         return None
 

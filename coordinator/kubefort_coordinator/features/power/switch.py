@@ -105,7 +105,7 @@ async def ask_without_leader(records: Records, pki: Pki, host: HostRecord, actio
     try:
         password = pki.stored_file(bmc.password_file).rstrip(b"\r\n")
         ca = pki.stored_file(bmc.ca_file) if bmc.ca_file else b""
-    except (KubefortError, OSError):
+    except KubefortError, OSError:
         return PowerReading(failure="login", message="the coordinator does not have its password or CA file")
     host_uuids = uuid_forms(host.facts.product_uuid)
     other_uuids = {record.facts.product_uuid.lower() for record in records.hosts() if record.name != host.name}

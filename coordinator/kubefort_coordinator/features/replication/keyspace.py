@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import grpc
 from kubefort.errors import KubefortError, Unavailable
@@ -13,8 +13,6 @@ from kubefort.etcd import rpc_pb2 as rpc
 from kubefort.etcd.rpc_pb2_grpc import KVStub, LeaseStub
 
 from kubefort_coordinator.core.clients.etcd.client import OPTIONS, translated
-
-T = TypeVar("T")
 
 ABSENT = b""
 """The value of a key that does not exist."""
@@ -56,7 +54,7 @@ class Keyspace:
         self.serializable = False
         self._thread = ThreadPoolExecutor(1, "etcd")
 
-    async def in_thread(self, work: Callable[[], T]) -> T:
+    async def in_thread[T](self, work: Callable[[], T]) -> T:
         """Run work that uses these keys, after all earlier work. It is finished even if the caller is cancelled."""
         return await asyncio.shield(asyncio.wrap_future(self._thread.submit(work)))
 
@@ -130,7 +128,7 @@ class Keyspace:
         credentials = grpc.ssl_channel_credentials(access.ca, access.key, access.certificate)
         return grpc.secure_channel(target, credentials, OPTIONS)
 
-    def _call(self, call: Callable[[grpc.Channel], T]) -> T:
+    def _call[T](self, call: Callable[[grpc.Channel], T]) -> T:
         """Call the member that responded last, then each of the others until one responds."""
         failures: list[KubefortError] = []
         while True:

@@ -16,13 +16,11 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, MAX_CANDIDATES
 
 MIN_REDUNDANCY = 2
 """With fewer eligible nodes than this, nothing could fail over, so the reserve is used too."""
-_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -335,7 +333,7 @@ class _AnnouncerTier:
         return _round_robin(queues)[:MAX_ANNOUNCERS]
 
 
-def _rotated(items: Sequence[_T], start: int, limit: int) -> list[_T]:
+def _rotated[T](items: Sequence[T], start: int, limit: int) -> list[T]:
     """Return at most `limit` items, beginning at index `start` and wrapping around at the end."""
     count = min(len(items), limit)
     return [items[(start + step) % len(items)] for step in range(count)]

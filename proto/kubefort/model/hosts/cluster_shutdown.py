@@ -157,5 +157,5 @@ def load(path: Path) -> Countdown | None:
     """Return the countdown that this host's agent has saved in `path`, or None if there is no valid one."""
     try:
         return decode(path.read_bytes(), Countdown, str(path))
-    except (OSError, InvalidInput):
+    except OSError, InvalidInput:
         return None

@@ -70,5 +70,5 @@ def load(path: Path) -> Coordinators | None:
     """Read the file. Return None if it is missing (a single coordinator) or unreadable. Raises InvalidInput."""
     try:
         return decode(path.read_bytes(), Coordinators, str(path))
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return None

@@ -117,7 +117,7 @@ def _pack_address(address: str) -> bytes | None:
     """Convert an IP address to 4 or 16 bytes, or return None if it is invalid."""
     try:
         return socket.inet_pton(socket.AF_INET6 if ":" in address else socket.AF_INET, address)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -180,5 +180,5 @@ def load_forwarding(path: Path) -> Forwarding:
     """Read the file. If it is missing or invalid, the host can forward nothing."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Forwarding)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return Forwarding()

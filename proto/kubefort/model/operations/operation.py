@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -80,8 +80,6 @@ class Split(Document, frozen=True):
 UNLABELED = ""
 """The key in RolloutOptions.zones of the workers that have no zone."""
 
-R = TypeVar("R", bound="RolloutOptions")
-
 
 class RolloutOptions(Document, frozen=True, kw_only=True):
     """How a change is rolled out. The arguments of every operation that visits hosts in turn derive from this.
@@ -107,7 +105,7 @@ class RolloutOptions(Document, frozen=True, kw_only=True):
     splits: tuple[Split, ...] = ()
     zones: dict[str, tuple[str, ...]] = {}
 
-    def applied_to(self, arguments: R) -> R:
+    def applied_to[R: RolloutOptions](self, arguments: R) -> R:
         """Return `arguments` with these options. It keeps its own `hosts`."""
         names = (name for name in RolloutOptions.__struct_fields__ if name != "hosts")
         return msgspec.structs.replace(arguments, **{name: getattr(self, name) for name in names})
@@ -342,10 +340,7 @@ class DrainSettings(Document, frozen=True):
         return msgspec.structs.replace(self, ignore_admission_errors=True)
 
 
-D = TypeVar("D", bound=Document)
-
-
-def with_confirmation(arguments: D, losses: Sequence[Loss], *, answered: bool) -> D:
+def with_confirmation[D: Document](arguments: D, losses: Sequence[Loss], *, answered: bool) -> D:
     """Return a request whose drains may cause the losses that the operator has seen.
 
     `answered` is true for a typed answer, and false for --yes, which does not cover a degraded workload.
@@ -360,7 +355,7 @@ def with_confirmation(arguments: D, losses: Sequence[Loss], *, answered: bool) -
     return msgspec.structs.replace(arguments, drain=drain)
 
 
-def without_confirmation(arguments: D) -> D:
+def without_confirmation[D: Document](arguments: D) -> D:
     """Return a request without what `with_confirmation` has added, so that it can be compared with another one."""
     drain = getattr(arguments, "drain", None)
     if drain is None:

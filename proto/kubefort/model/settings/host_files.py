@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePosixPath
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from msgspec.structs import replace
@@ -17,8 +16,6 @@ from msgspec.structs import replace
 from kubefort.model import document
 from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, HostEntry, HostFile, Registry, Role, Volume
 from kubefort.model.settings.power import Bmc
-
-C = TypeVar("C", bound=Cluster)
 
 MAX_BYTES = 256 * 1024
 """The size limit of one file."""
@@ -46,7 +43,7 @@ def secret_name(source: str) -> str:
     return SECRET_PREFIX + source.removeprefix(STORED)
 
 
-def with_sources(cluster: C, change: Callable[[str], str]) -> C:
+def with_sources[C: Cluster](cluster: C, change: Callable[[str], str]) -> C:
     """Return a copy of the cluster in which `change` has replaced every name of a file that the operator provides."""
 
     def changed(source: str) -> str:

@@ -14,7 +14,7 @@ def problems(hosts: tuple[HostEntry, ...] = (), **changes: Any) -> list[str]:
 
 
 def volume(**changes: Any) -> dict[str, ComponentSettings]:
-    values = {"name": "a", "host_path": "/a", "mount_path": "/b"} | changes
+    values: dict[str, Any] = {"name": "a", "host_path": "/a", "mount_path": "/b", **changes}
     return {"etcd": ComponentSettings(extra_volumes=(Volume(**values),))}
 
 

@@ -26,7 +26,7 @@ def test_identity_round_trips_through_disk(tmp_path: Path, algorithm: str) -> No
     assert Identity.load(tmp_path / "identity") == saved
     assert {path.stat().st_mode & 0o777 for path in (tmp_path / "identity").iterdir()} == {0o600}
     assert saved.common_name == "node-1"
-    remaining = saved.expires - datetime.datetime.now(datetime.timezone.utc)
+    remaining = saved.expires - datetime.datetime.now(datetime.UTC)
     assert datetime.timedelta(days=364) < remaining <= datetime.timedelta(days=365)
 
 
@@ -82,7 +82,7 @@ def test_fetch_ca_raises_unavailable_if_nothing_listens() -> None:
 
 def test_wrong_clock_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca = identity.load_certificate(Pki(tmp_path).ensure_fleet_ca().certificate)
-    moment = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=366 * 11)
+    moment = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=366 * 11)
     clock = SimpleNamespace(datetime=SimpleNamespace(now=lambda _: moment), timezone=datetime.timezone)
     monkeypatch.setattr(identity, "datetime", clock)
     with pytest.raises(Refused, match=f"clock .*{moment:%Y-%m-%d}"):

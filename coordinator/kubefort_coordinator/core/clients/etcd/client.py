@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.etcd import rpc_pb2, rpc_pb2_grpc
 from kubefort.pki.identity import NO_RETRY_OPTIONS
-
-T = TypeVar("T")
 
 OPTIONS = (
     NO_RETRY_OPTIONS,
@@ -331,7 +329,10 @@ class EtcdClient:
             raise translated(endpoint, error) from error
 
     async def _range(self, request: rpc_pb2.RangeRequest) -> rpc_pb2.RangeResponse:
-        return await self._call_any(lambda channel: _kv_stub(channel).Range(request, timeout=self.timeout))
+        response: rpc_pb2.RangeResponse = await self._call_any(
+            lambda channel: _kv_stub(channel).Range(request, timeout=self.timeout)
+        )
+        return response
 
     async def _find_by_peer_urls(self, peer_urls: Sequence[str]) -> EtcdClusterMember | None:
         """Return the member that has any of these peer URLs, or None."""
@@ -346,7 +347,7 @@ class EtcdClient:
             self._channels[endpoint] = grpc.aio.secure_channel(target, self._credentials, options=OPTIONS)
         return self._channels[endpoint]
 
-    async def _call_any(self, call: Callable[[Any], Awaitable[T]]) -> T:
+    async def _call_any[T](self, call: Callable[[Any], Awaitable[T]]) -> T:
         """Await `call` with the channel of each endpoint in turn, until one is available. Return its response."""
         await self._before()
         failure: KubefortError = Unavailable("no etcd endpoint is known")

@@ -13,7 +13,7 @@ import copy
 import json
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 from urllib.parse import quote, urlencode
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
@@ -23,8 +23,6 @@ from kubefort.model.text import abridged, one_line, printable
 from kubefort_coordinator.core.clients.kubernetes import http, large
 from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, Kind, group_path, object_path
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse, with_printable_status
-
-T = TypeVar("T")
 
 FIELD_MANAGER = "kubefort"
 APPLY = "application/apply-patch+yaml"
@@ -139,7 +137,7 @@ class KubernetesClient:
         encoded = b"" if body is None else json.dumps(body).encode()
         return await self._send(_read_document, method, path, encoded, content_type=content_type)
 
-    async def _send(
+    async def _send[T](
         self,
         read: Callable[[str, http.Response], T],
         method: str,
@@ -195,7 +193,7 @@ class KubernetesClient:
             return result
         raise failure
 
-    def lines(self, server: str, path: str) -> AsyncGenerator[bytes, None]:
+    def lines(self, server: str, path: str) -> AsyncGenerator[bytes]:
         """Yield the lines of one server's response to a watch request, for as long as the server sends them."""
         return http.lines(self._context, server, path, self.timeout)
 

@@ -188,7 +188,7 @@ async def _read_body(response: httpx.Response, server: str, max_bytes: int) -> b
     return b"".join(chunks)
 
 
-async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float) -> AsyncGenerator[bytes, None]:
+async def lines(context: ssl.SSLContext, server: str, path: str, timeout: float) -> AsyncGenerator[bytes]:
     """Yield the lines of the response to a GET as they arrive. Raises Unavailable unless the status is 200.
 
     `timeout` applies only to connecting; the caller limits the duration.

@@ -8,11 +8,9 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from kubefort.model.document import Object
-
-T = TypeVar("T")
 
 LARGE_BYTES = 64 * 1024
 MAX_ITEMS = 100
@@ -46,7 +44,7 @@ _COMPLETE_SECTIONS = ("volumes", "tolerations", "containerStatuses", "initContai
 """A drain or a fence needs every item of these lists."""
 
 
-async def decoded(body: bytes, decode: Callable[[], T]) -> T:
+async def decoded[T](body: bytes, decode: Callable[[], T]) -> T:
     """Call `decode`, in a thread if `body` is large."""
     return await asyncio.to_thread(decode) if len(body) > LARGE_BYTES else decode()
 

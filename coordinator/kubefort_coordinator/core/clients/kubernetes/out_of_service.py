@@ -97,7 +97,7 @@ async def runs_deleted_pods(kubernetes: KubernetesClient, name: str) -> bool | N
     answer = await kubernetes.request("GET", f"/api/v1/nodes/{quote(name, safe='')}/proxy/runningpods/")
     try:
         running_pods = {full_name(pod) for pod in answer["items"] or ()}
-    except (LookupError, TypeError):  # the host wrote the answer, so it can have any shape
+    except LookupError, TypeError:  # the host wrote the answer, so it can have any shape
         return None
     # A static pod, whose name ends with that of its node, may have no mirror pod in the API.
     static_suffix = f"-{name}"

@@ -100,7 +100,7 @@ async def read_owner(api: KubernetesClient, owner: PodOwner) -> Object | None:
         return None
     try:
         controller = await api.get(owner.kind, owner.name, owner.namespace, owner.api_version)
-    except (ApiError, NotServed):  # a pod can name any owner
+    except ApiError, NotServed:  # a pod can name any owner
         return None
     if controller is None or "deletionTimestamp" in controller.get("metadata", {}):
         return None

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from functools import partial
-from typing import Generic, TypeVar
 from urllib.parse import urlencode
 
 from kubefort.errors import KubefortError, Unavailable
@@ -17,8 +16,6 @@ from kubefort.system.retry import backoff, within
 from kubefort_coordinator.core.clients.kubernetes import large
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse
-
-T = TypeVar("T")
 
 LOG = log.get("watch")
 PAGE = 100
@@ -32,7 +29,7 @@ def key_of(resource: Object) -> str:
     return f"{metadata['namespace']}/{metadata['name']}" if metadata.get("namespace") else str(metadata["name"])
 
 
-class Mirror(Generic[T]):
+class Mirror[T]:
     """The summaries of a collection's objects, by `key_of`. They stay as they are while the API is unreachable.
 
     Args:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.document import Document, decode, encode
@@ -30,7 +29,6 @@ from kubefort_coordinator.core.state.records.operations import Operations
 from kubefort_coordinator.core.state.records.specs import Specs
 from kubefort_coordinator.core.state.store import Store
 
-D = TypeVar("D", bound=Document)
 FEATURE = "feature"
 """The kind under which the store has the records of all features. See Table."""
 
@@ -39,7 +37,7 @@ _CACHED_KINDS = ("cluster", "host", "services")
 
 
 @dataclass(frozen=True)
-class _DecodedRecord(Generic[D]):
+class _DecodedRecord[D: Document]:
     """A record and the stored bytes that it was decoded from. It is current while the store has the same bytes."""
 
     body: bytes
@@ -93,7 +91,7 @@ class Records:
         finally:
             self._depth -= 1
 
-    def get(self, kind: str, name: str, type_: type[D]) -> D | None:
+    def get[D: Document](self, kind: str, name: str, type_: type[D]) -> D | None:
         """Return any record. Like `put` and `delete`, this is for the methods below and for a Table."""
         body = self.store.get(kind, name)
         return None if body is None else decode(body, type_, f"record {kind}/{name}")
@@ -116,7 +114,7 @@ class Records:
         for notify in (self.on_change, *self.watchers):
             notify(kind, name)
 
-    def _decode_all(self, kind: str, type_: type[D]) -> list[D]:
+    def _decode_all[D: Document](self, kind: str, type_: type[D]) -> list[D]:
         return [decode(body, type_, f"record {kind}/{name}") for name, body in self.store.items(kind)]
 
     def delete(self, kind: str, name: str) -> bool:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from kubefort.model.document import Document, decode
 
 from kubefort_coordinator.core.state.records.access import FEATURE, Records
 
-D = TypeVar("D", bound=Document)
-
 
 @dataclass(frozen=True)
-class Table(Generic[D]):
+class Table[D: Document]:
     """Records of one type. `key` returns a record's unique name, and `order` its place in `all`."""
 
     name: str

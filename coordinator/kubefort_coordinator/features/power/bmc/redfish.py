@@ -140,7 +140,7 @@ class _OnlyThisBmc(HTTPAdapter):
             response._content = response.raw.read(MAX_ANSWER_BYTES + 1, decode_content=True)
         except (requests.RequestException, urllib3.exceptions.HTTPError) as error:
             raise self._to_power_error(error) from error
-        response._content_consumed = True  # type: ignore[attr-defined]
+        response._content_consumed = True
         response.raw.close()
         if len(response.content) > MAX_ANSWER_BYTES:
             raise PowerError("bad-answer", f"its answer is larger than {MAX_ANSWER_BYTES} bytes")

@@ -230,7 +230,8 @@ async def test_a_complete_file_keeps_the_addresses_that_the_api_has_had(site: Si
     await site.apply(vip={"address": A})
     await site.apply(vip={"address": B})
     coordinator = site.running.world.coordinator
-    data = view.of_cluster(coordinator) | {"certSans": []}
+    data = view.of_cluster(coordinator)
+    data["certSans"] = []
     steps = plan_file(ApplyArguments("f", json.dumps(data).encode()), coordinator)
     assert [step for _, step in steps.operations] == [ConfigureArguments(removed_sans=("own.example",))]
     assert [(A in each, B in each) for each in steps.kept] == [(True, False)]

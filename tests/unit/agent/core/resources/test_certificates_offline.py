@@ -17,7 +17,7 @@ from kubefort_agent.core.resources.certificate import CertificateFiles
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.system import CoordinatorSource, Host
 
-NOW = datetime.datetime.now(datetime.timezone.utc)
+NOW = datetime.datetime.now(datetime.UTC)
 DAY = datetime.timedelta(days=1)
 CA = Path("/etc/kubernetes/pki/ca.crt")
 SERVER = Certificate(

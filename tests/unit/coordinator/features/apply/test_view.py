@@ -508,7 +508,7 @@ def test_a_revert_of_any_field_happens_or_the_plan_says_why_not(coordinator: Coo
         text = json.dumps(data | {key: earlier}).encode()
         try:
             steps = planner.plan(ApplyArguments("f", text), coordinator)
-        except (InvalidInput, Refused):
+        except InvalidInput, Refused:
             continue
         file = loader.parse(text, "f", coordinator.records.require_cluster().cluster)[0]
         wanted = addon_files.with_stored(view.with_secrets(file, coordinator).cluster(), {})  # pins omitted versions
