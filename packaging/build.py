@@ -8,8 +8,6 @@
 Builds are reproducible: every timestamp in a package is the commit time (SOURCE_DATE_EPOCH).
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import gzip

@@ -3,8 +3,6 @@
 With `--check`, write nothing and exit with code 1 if a file is out of date.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

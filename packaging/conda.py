@@ -4,8 +4,6 @@ A .conda file is a zip archive of two zstd-compressed tar archives: the files, a
 Source: conda's documentation, "Package file format".
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Edit 64-bit little-endian ELF files of any architecture, without that architecture's binutils. Source: elf(5)."""
 
-from __future__ import annotations
-
 import re
 import struct
 

@@ -10,8 +10,6 @@
 KEY is a hash of the pins and of the code that assembles the tree. The tree is cached under that name.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

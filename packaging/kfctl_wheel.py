@@ -6,8 +6,6 @@ The wheel is pure Python, and kfctl.toml is its pyproject.toml. Equal sources gi
 the entries, and gives them fixed modes and times.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Check the links in the READMEs and the other Markdown files that MkDocs does not read. Run after `mkdocs build`."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

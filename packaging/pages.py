@@ -1,7 +1,5 @@
 """Render the commands of a click application as a manual page or as Markdown."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

@@ -3,8 +3,6 @@
 `python packaging/reference.py` rewrites both files. With --check, it writes nothing and exits with 1 if one is stale.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

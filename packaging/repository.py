@@ -11,8 +11,6 @@ Also sign the checksums in PACKAGES, as SHA256SUMS.asc. The .rpm files there sta
 KUBEFORT_SIGNING_KEY names a key in GnuPG's keyring. Without it, a key is created once in `keyring()`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

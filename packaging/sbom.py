@@ -1,7 +1,5 @@
 """Describe the third-party software in the package: a CycloneDX 1.6 document, and the license texts."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Supports the subset of JSON Schema that msgspec.json.schema generates. The compa
 moving a Python class is not a change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 

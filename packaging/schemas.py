@@ -5,8 +5,6 @@ python packaging/schemas.py check           fail if they are stale, or incompati
 python packaging/schemas.py reset-baseline  accept the current schemas and .proto files (`make schema-baseline`)
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import subprocess

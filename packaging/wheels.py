@@ -1,7 +1,5 @@
 """Download, unpack and describe the wheels that wheels.txt pins."""
 
-from __future__ import annotations
-
 import email
 import re
 import sys

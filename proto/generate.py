@@ -3,8 +3,6 @@
 `python proto/generate.py` updates stale files. With `--check` it writes nothing and exits with 1 if any file is stale.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -4,8 +4,6 @@ pytest-timeout fails a test from within Python, and the run continues. If the in
 call that never returns), faulthandler's watchdog thread dumps all stacks a minute later and ends the process.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import gc
 import os

@@ -1,7 +1,5 @@
 """Assemble the agent from its parts and run them."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from functools import partial

@@ -1,7 +1,5 @@
 """Compute a host's desired state: all of its resources, in dependency order. The functions do no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path

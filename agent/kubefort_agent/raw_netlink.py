@@ -3,8 +3,6 @@
 Use pyroute2 for everything else. Each caller's docstring gives its reason, with CPU times for pyroute2 0.9.7.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -1,7 +1,5 @@
 """`kubefort-agent wait-for-disks`, which units run before they start. Every boot waits for its imports."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

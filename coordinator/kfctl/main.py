@@ -4,8 +4,6 @@ The options and help of a command NAME are in kfctl.commands.NAME, which is impo
 with several steps have them in kfctl.actions.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

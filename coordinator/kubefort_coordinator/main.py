@@ -1,7 +1,5 @@
 """The command line of kubefort-coordinator."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

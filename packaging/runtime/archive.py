@@ -7,8 +7,6 @@ The archive holds each module's source (for tracebacks), its bytecode, and an in
 valid for zipimport. CACHE is a directory that keeps bytecode between builds.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import marshal

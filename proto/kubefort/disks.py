@@ -7,8 +7,6 @@ that a move leaves under the mount point is not taken for the data. A directory 
 The units of the directory's users run `kubefort-agent wait-for-disks` before they start, so no running agent is needed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

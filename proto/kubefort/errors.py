@@ -8,8 +8,6 @@ KubefortError            a message that says what was found, and a hint that say
     └── TimedOut         it may only be slow
 """
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -9,8 +9,6 @@ Hosts are not trusted, so an agent sends a Check, which has no field for a comma
 `of`, and takes the fixes from the declaration. docs/concepts/health.md describes each ID.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 

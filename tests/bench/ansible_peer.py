@@ -1,7 +1,5 @@
 """ansible-core and OpenSSH in network namespaces, set up for speed, as the peer of `make bench-fanout`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

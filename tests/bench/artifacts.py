@@ -14,8 +14,6 @@ Environment:
     BENCH_MB: The megabytes that each worker downloads (32).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

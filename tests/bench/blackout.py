@@ -12,8 +12,6 @@ Environment:
     BENCH_ROUNDS: Power cuts per configuration (default 3). The median is reported.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -23,8 +23,6 @@ Environment:
     BENCH_ONLY: Run only one side: "ours" (with the floor) or "peer".
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 import os

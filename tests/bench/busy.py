@@ -16,8 +16,6 @@ Variables: HOSTS=50,500,broken chooses the runs. SEED=1. MINUTES=480 limits each
 `Tenants`; "inf" turns it off. VERBOSE=1 prints each phase.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The API server of `make bench-busy`: the explorer's, with indexes, paging, tables and cached JSON for 10,000 pods."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import re

@@ -3,8 +3,6 @@
 It uses none of Kubefort's logic. Pods take time to start and to stop; controllers and the scheduler take none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import functools

@@ -1,7 +1,5 @@
 """Set up workloads and run commands on the simulated cluster of `make bench-busy`, for tests."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Detect CPU stalls, such as those of a virtual CPU while the hypervisor runs something else."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

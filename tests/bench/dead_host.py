@@ -16,8 +16,6 @@ Environment:
     BENCH_SECONDS: The duration of the overload with pod churn (default 120).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

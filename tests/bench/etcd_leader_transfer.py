@@ -5,8 +5,6 @@ Environment:
     ROUNDS: Number of transfers with the pause, and again without it (default 15).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -12,8 +12,6 @@ Environment:
     BENCH_ROUNDS: Power cuts in each series (default 10). The median is reported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

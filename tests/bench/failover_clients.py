@@ -1,7 +1,5 @@
 """The clients of bench-failover. They run on the machine, outside the cluster. Times are time.monotonic() values."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -20,8 +20,6 @@ Environment:
     BENCH_RUNS: The number of timed runs (3).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

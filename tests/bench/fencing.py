@@ -27,8 +27,6 @@ Environment:
     BENCH_ROUNDS: The number of power cuts and freezes (default 5).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

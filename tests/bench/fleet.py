@@ -24,8 +24,6 @@ Environment:
     BENCH_PROFILE: Comma-separated steps for which to print a profile of the coordinator's main thread.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ The server has the coordinator's gRPC options and none of its code, so this is t
 `make bench-fleet` can be. Each client has its own connection, on which it has exchanged a few small messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -15,8 +15,6 @@ Memory is the RSS of the coordinator's process: when idle before the attack, and
 The exit code is 1 if a goal is missed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

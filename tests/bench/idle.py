@@ -8,8 +8,6 @@ Environment:
     BENCH_LAB: Name of a running lab with hosts cp1, ... and w1, ... to measure instead, such as `demo`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -8,8 +8,6 @@ Environment:
     BENCH_ROUNDS: Number of workers, which join one after the other (default 1). The median is reported.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -10,8 +10,6 @@ and fetches pages that need no database. `rows` has an Outcome of tests/support/
     other_changes: Deployments that another namespace created, scaled, broke or deleted in the upgrade and the reboot.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import sys

@@ -12,8 +12,6 @@ Environment:
     BENCH_CHURN_SECONDS: How long the pods churn (default 600). `status` or `doctor` is called every 12 seconds.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

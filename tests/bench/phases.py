@@ -1,7 +1,5 @@
 """Report the time and the CPU seconds of each phase of an operation. Moments are time.time() values."""
 
-from __future__ import annotations
-
 import bisect
 import json
 import os

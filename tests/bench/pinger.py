@@ -1,7 +1,5 @@
 """Ping the virtual IP every millisecond and record gaps in the replies, which come from the kernel."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

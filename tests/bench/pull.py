@@ -7,8 +7,6 @@ Environment:
     BENCH_ROUNDS: Number of rounds (default 3). The medians are reported.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -20,8 +20,6 @@ Environment:
     BENCH_ROUNDS: Power cuts in each of the last three sections (default 3).
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -5,8 +5,6 @@ and the backup. `restore_s` lasts from the first command on it until kubectl has
 commands that ran on the new host in that time, without the one that reads the Secret.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import sys

@@ -15,8 +15,6 @@ Environment:
 Prints the results by component, a Markdown summary table, and one JSON object.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import statistics

@@ -5,8 +5,6 @@ cut off at the switch without losing its carrier. ROUNDS sets the number of fail
 row, the processes also hold a virtual IP for the API. Run it with `python -m tests.bench.service_addresses`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

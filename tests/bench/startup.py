@@ -7,8 +7,6 @@ Environment:
     BENCH_ROUNDS: Number of rounds (default 20). The minimum is reported, because other load only adds time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -12,8 +12,6 @@ The last line has `restarts` and `false_errors` (goal: 0) and `slowest_repair_s`
 An error that is true only because an attack worked counts as false. The exit code is 1 if anything is `unmeasured`.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -17,8 +17,6 @@ Environment:
     BENCH_ONLY: Run only one side: "ours" or "peer".
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -6,8 +6,6 @@ Environment:
     BENCH_ROUNDS: Rounds of each event (default 20). The median is reported.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Two hosts that run the same VRRP daemon, and a client that measures what happens to the virtual IP."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -14,8 +14,6 @@ docs/measured-method.md has the details.
 Variables: MONTHS=36. COORDINATORS=3,1 chooses the runs. VERBOSE=1 prints the sizes of all parts every month.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """The cluster of `make bench-years`: the explorer's simulation, with certificates that age and hosts that change."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

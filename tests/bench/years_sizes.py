@@ -1,7 +1,5 @@
 """Measure what a simulated coordinator keeps: its files, its records and its memory, each in bytes by part."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import gc

@@ -1,7 +1,5 @@
 """Provide one lab per end-to-end test module. If a test fails, the hosts' logs are saved in build/logs."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Generator, Iterator
 

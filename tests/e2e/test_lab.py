@@ -1,7 +1,5 @@
 """Check the lab features that all other end-to-end tests rely on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -4,8 +4,6 @@ A Secret and a Deployment behind a Service address are checked after each step. 
 under load, and must not fail a request to a valid endpoint.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

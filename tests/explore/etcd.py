@@ -1,7 +1,5 @@
 """Simulated etcd: membership, quorum, the cluster version and the data, behind etcd's own RPCs."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Sequences that once ended in a dead end or broke a promise, shortened. steps.py explains the lines."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 RESTORE = "kfctl restore --snapshot NEWEST --discard-current-data"

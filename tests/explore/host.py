@@ -1,7 +1,5 @@
 """A simulated host: its disks, its processes, and an agent that makes them match the coordinator's spec."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """A simulated Kubernetes: the REST API over etcd's data, and the controllers and scheduler that a drain depends on."""
 
-from __future__ import annotations
-
 import functools
 import re
 import time

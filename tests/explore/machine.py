@@ -4,8 +4,6 @@ The rules are an operator's commands, and faults. After every step, the promises
 operator who does only what doctor says must reach a healthy cluster (operator.py).
 """
 
-from __future__ import annotations
-
 import argparse
 import concurrent.futures
 import contextlib

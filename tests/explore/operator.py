@@ -1,7 +1,5 @@
 """An operator who does only what `kfctl doctor -o json` says, from the top, until it has nothing more to say."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

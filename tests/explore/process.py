@@ -1,7 +1,5 @@
 """The coordinator's process on a host: the real leader election, with simulated threads and the host's files."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -1,7 +1,5 @@
 """What must hold at every moment, judged from the simulated hosts and not from what the coordinator believes."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """gRPC in memory: the real stubs, interceptor and services, without sockets and TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

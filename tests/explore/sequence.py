@@ -3,8 +3,6 @@
 With --apart before them, the only coordinator runs on a machine of its own.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

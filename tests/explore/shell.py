@@ -1,7 +1,5 @@
 """Root's shell on a simulated host: the real kfctl, with that host's files, processes and side of the network."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 from typing import Any

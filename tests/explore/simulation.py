@@ -3,8 +3,6 @@
 By default the coordinator starts on cp1, and with three control-plane hosts each of them runs one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -21,8 +21,6 @@ phases N                  let operations finish this many phases
 settle                    let time pass until nothing more happens
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 

@@ -3,8 +3,6 @@
 The API server enforces types and required fields, so those stay. Any other field can be missing or have any value.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """`make fuzz`: fuzz the RPCs and the parsers, print each distinct failure, and end with one line of JSON."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Inputs for the agent's parsers of what a pod or the host's owner can shape."""
 
-from __future__ import annotations
-
 import functools
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Generate hostile inputs: mutations of valid ones, and documents that have the shape of a type."""
 
-from __future__ import annotations
-
 import base64
 import copy
 import json

@@ -1,7 +1,5 @@
 """Build requests for every RPC from its protobuf descriptor, so that a new RPC or field is fuzzed too."""
 
-from __future__ import annotations
-
 import functools
 import math
 import time

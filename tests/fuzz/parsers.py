@@ -1,7 +1,5 @@
 """Fuzz the parsers of files and packets. Each may raise only the errors that it documents."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

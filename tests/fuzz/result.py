@@ -1,7 +1,5 @@
 """Count inputs, and keep one example of each distinct failure."""
 
-from __future__ import annotations
-
 import traceback
 from collections import Counter
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ unauthorised if it gets past the access check although CALLERS forbids it, if it
 caller may not see, or if state changes that the caller may not change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

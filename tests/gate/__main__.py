@@ -1,7 +1,5 @@
 """make gate: run the journeys in tests/gate/journeys.py. A run goes on where the last one stopped."""
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import inspect

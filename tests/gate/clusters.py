@@ -3,8 +3,6 @@
 Every cluster runs the echo pods of `checks.cluster_works`. One that is built at PREVIOUS_MINOR can be upgraded once.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ A journey builds one cluster, and takes it through its scenarios in order. A sce
 healthy one back, so it can also run alone: `make gate ONLY=quickstart/all_hosts_lose_power`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass

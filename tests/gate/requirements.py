@@ -3,8 +3,6 @@
 This module runs before .venv exists, so it imports only the standard library.
 """
 
-from __future__ import annotations
-
 import http.client
 import subprocess
 import sys

@@ -5,8 +5,6 @@ RESULTS has a file for each journey, product and machine, so that no run and no 
 `make gate SOURCE=official` has a directory and a record of its own. Neither gate counts a result of the other.
 """
 
-from __future__ import annotations
-
 import platform
 import time
 from collections.abc import Mapping, Sequence

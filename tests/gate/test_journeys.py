@@ -1,7 +1,5 @@
 """Run each scenario on its journey's cluster, and check that the cluster is healthy before and after it."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

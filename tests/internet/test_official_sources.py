@@ -3,8 +3,6 @@
 Run `make deb`, then `.venv/bin/pytest -s tests/internet` as root. The conformance suite needs `hydrophone` on the PATH.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

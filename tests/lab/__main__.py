@@ -1,7 +1,5 @@
 """Manage lab hosts from the command line and from make."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Build images of real applications from public packages: Traefik from conda-forge, and the others from Debian."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Both `docker load` and `ctr images import` read them. Source: moby's image/spec/v1.2.md.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -7,8 +7,6 @@
 What this machine can reach never decides, so that a command tests the same binaries everywhere.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

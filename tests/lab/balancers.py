@@ -3,8 +3,6 @@
 nginx needs the stream module to proxy TCP. Lab hosts do not have it, so it is installed in a copy of their image.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -3,8 +3,6 @@
 All state is in the emulator's directory, so any process can inspect or stop an emulator.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

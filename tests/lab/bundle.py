@@ -13,8 +13,6 @@ kube-apiserver have a file capability, and kube-proxy has nft 1.0.6, which is ol
 If OFFICIAL_VARIABLE names a directory, `kfctl bundle create` downloads the bundles to it. The lab adds only busybox.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -4,8 +4,6 @@ A .conda file is a zip archive whose pkg-*.tar.zst member holds the files; older
 Source: conda's documentation, "Package file format".
 """
 
-from __future__ import annotations
-
 import os
 import tarfile
 import zipfile

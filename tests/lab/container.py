@@ -1,7 +1,5 @@
 """A lab host that is a Docker container whose process 1 is systemd. It shares the machine's kernel."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Fetch packages of any Debian suite without installing them, whichever suite this machine runs."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

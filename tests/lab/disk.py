@@ -10,8 +10,6 @@ What has reached the file survives a cut, so nobarrier loses nothing. It keeps a
 the machine's disk, which all hosts share.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Download files into the lab's cache and verify their checksums."""
 
-from __future__ import annotations
-
 import http.client
 import shutil
 import time

@@ -3,8 +3,6 @@
 created ──▶ on ◀── start ── off          crash, cut_power and stop take it from on to off
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

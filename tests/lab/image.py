@@ -1,7 +1,5 @@
 """Build lab host images with mmdebstrap: Debian with systemd, containerd and Docker."""
 
-from __future__ import annotations
-
 import hashlib
 import platform
 import shutil

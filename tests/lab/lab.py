@@ -1,7 +1,5 @@
 """A lab: hosts on one network, or in racks. Its state is stored in a file, so other processes can find it."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Collect a host's logs and state after a test failure."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

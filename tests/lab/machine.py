@@ -1,7 +1,5 @@
 """Prepare this machine to run lab hosts: install packages and start a Docker engine."""
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """Manage the lab's network on the machine: subnets, host cables (veth pairs) and partitions."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 from collections.abc import Iterable

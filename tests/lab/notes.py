@@ -1,7 +1,5 @@
 """Note what really ran, for the recorded results. Nothing is noted unless VARIABLE names a file."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The lab's cache directory, and the locks that let several processes share it."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Build an image of PostgreSQL from Debian's packages."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

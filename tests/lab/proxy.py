@@ -4,8 +4,6 @@ Tests talk to servers on loopback, in network namespaces and on lab hosts, which
 not help, because urllib takes no subnets.
 """
 
-from __future__ import annotations
-
 import os
 import urllib.request
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """QEMU's side of a virtual machine: the accelerator, the arguments that boot an image, and the monitor."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterable

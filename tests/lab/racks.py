@@ -8,8 +8,6 @@ The client sends all of 10.N.0.0/16 to the spine, so it reaches every address in
 A rack's router accepts BGP sessions from any host of its subnet that has HOST_AS and PASSWORD.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

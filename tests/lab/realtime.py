@@ -4,8 +4,6 @@ A kernel with RT_GROUP_SCHED (which provides cpu.rt_runtime_us) gives containers
 kernels need no setup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Copy Debian binaries and their shared libraries out of a lab host image, for use in other images."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 The chosen packages need only glibc 2.34 and libseccomp, so they run on a minimal bookworm, trixie or forky host.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

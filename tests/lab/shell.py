@@ -1,7 +1,5 @@
 """Run the lab's subprocesses (no shell, always a timeout, typed errors) and print progress lines."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

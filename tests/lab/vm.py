@@ -4,8 +4,6 @@ eth0 is a tap interface on the lab's bridge. Commands run over SSH on a second i
 network namespace (see vm-configure) and that only this machine's loopback reaches.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -7,8 +7,6 @@ vmlinuz     Debian's cloud kernel. NVMe and ext4 are built in, so it needs no in
 key         the private SSH key that root accepts
 """
 
-from __future__ import annotations
-
 import hashlib
 import platform
 import shutil

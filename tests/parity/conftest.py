@@ -1,7 +1,5 @@
 """Fixtures with kubeadm's output, generated once per version."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Real API servers accept Kubefort's objects, applying them again changes nothing, and kubeadm can read them."""
 
-from __future__ import annotations
-
 import base64
 import copy
 import re

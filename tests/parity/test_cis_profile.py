@@ -1,7 +1,5 @@
 """The oldest API server follows the profile. tests/e2e covers the current version."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

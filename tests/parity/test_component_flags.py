@@ -1,7 +1,5 @@
 """The real binaries accept every flag that Kubefort passes. tests/e2e covers the effect of the flags."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

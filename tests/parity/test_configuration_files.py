@@ -1,7 +1,5 @@
 """The real kube-scheduler and kube-proxy judge a configuration file without starting."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Compare the files of a control-plane host semantically with those that kubeadm writes."""
 
-from __future__ import annotations
-
 import base64
 import datetime
 from pathlib import Path

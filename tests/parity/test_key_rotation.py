@@ -3,8 +3,6 @@
 The test uses the real coordinator, the agent's resources to write the files, and the phases that call the API.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import socket

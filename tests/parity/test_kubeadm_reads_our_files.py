@@ -1,7 +1,5 @@
 """kubeadm can read the certificates that the coordinator signs and the agent writes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

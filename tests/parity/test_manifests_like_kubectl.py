@@ -1,7 +1,5 @@
 """Compare the objects that Kubefort reads from a manifest with those that the real kubectl reads."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

@@ -1,7 +1,5 @@
 """Compare the cluster's objects semantically with those that kubeadm's dry run creates."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

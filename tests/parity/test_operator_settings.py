@@ -1,7 +1,5 @@
 """Adopt what the real kubeadm makes of an operator's settings, and start the real API server with the result."""
 
-from __future__ import annotations
-
 import base64
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Kubefort reads from a snapshot what a real API server wrote, and earlier encryption keys still decrypt it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

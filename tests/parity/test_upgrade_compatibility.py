@@ -1,7 +1,5 @@
 """Pre-upgrade checks against a real API server: request errors and deprecated APIs."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Install the real ansible-core for tests and benchmarks."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

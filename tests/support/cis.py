@@ -1,7 +1,5 @@
 """Read docs/reference/cis.md, and evaluate its checks on a description of a host."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Provide sample cluster.yaml content for the loader and schema tests."""
 
-from __future__ import annotations
-
 HEAD = "apiVersion: kubefort.dev/v1\nkind: Cluster\n"
 
 SHAPES = [

@@ -1,7 +1,5 @@
 """The three ways in which a lost write damages a file."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Secrets to plant, the forms in which they can leak, and a search for them in a support bundle."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

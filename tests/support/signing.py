@@ -1,7 +1,5 @@
 """Create signing keys, signatures and tiny releases."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cryptography.hazmat.primitives import hashes

@@ -3,8 +3,6 @@
 Run as a module, this is a real agent for the host below a root directory. It manages only CERTIFICATES.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

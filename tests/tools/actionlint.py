@@ -1,7 +1,5 @@
 """Check the GitHub workflows with actionlint, and their scripts with ShellCheck. Both come from conda-forge."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from functools import partial

@@ -3,8 +3,6 @@
 A benchmark that is recorded for this product does not run again, so the same command continues after an interruption.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Generate the headline results in the README, docs/measured.md and docs/measured-method.md, from their record."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`make demo` and `make demo-down`: build a highly available cluster on this machine and test its failover."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, redirect_stdout

@@ -3,8 +3,6 @@
 Run `python -m tests.tools.known_flags` after you add a version to the lab.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import textwrap

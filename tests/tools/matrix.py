@@ -1,7 +1,5 @@
 """Generate the tested part of the support matrix, from the recorded results and nothing else."""
 
-from __future__ import annotations
-
 import collections
 import re
 import sys

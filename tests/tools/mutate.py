@@ -4,8 +4,6 @@ mutmut does not mutate code outside functions, where the lookup tables are. cosm
 mutant, which takes longer than the tests. Messages, types and logging are not mutated.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import faulthandler

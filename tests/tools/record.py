@@ -5,8 +5,6 @@ PRODUCT and its own path. A result counts for as long as that code does not chan
 it: a repair of the lab does not undo what the product did in an earlier run.
 """
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

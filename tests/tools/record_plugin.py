@@ -1,7 +1,5 @@
 """The pytest plugin of record.py: observe the lab around each test, and fail a run that left tests out."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import pytest

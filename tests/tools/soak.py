@@ -18,8 +18,6 @@ Environment:
     VERSION: Kubernetes version (default: the lab's current version).
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

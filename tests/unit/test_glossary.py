@@ -4,8 +4,6 @@ The product's messages, docstrings, comments and identifiers are checked, and so
 and the names of the tests. To quote a third party's wording, end the line with `# glossary: allow`.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Code never branches on the text of a message, so any message can be reworded without changing behaviour."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator, Mapping

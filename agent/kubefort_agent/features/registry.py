@@ -1,7 +1,5 @@
 """The list of everything that runs next to the reconciler."""
 
-from __future__ import annotations
-
 from kubefort_agent.core.link.identity import IdentityWatcher
 from kubefort_agent.core.watchers.conditions import ConditionWatcher
 from kubefort_agent.core.watchers.watcher import HostWatcher

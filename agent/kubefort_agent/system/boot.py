@@ -1,7 +1,5 @@
 """The current boot of the host: its identity, whether a reboot is required, and how to end it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -6,8 +6,6 @@ The child runs a module as a script. For each input line (a JSON list of request
 responses (see `serve`). Concurrent requests are batched into one line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

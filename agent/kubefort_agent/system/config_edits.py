@@ -4,8 +4,6 @@ Before a file is written, its record receives the owner's text and the edited te
 what Kubefort changed. Everything else in the file is the owner's, including edits that the owner makes later.
 """
 
-from __future__ import annotations
-
 import copy
 import os
 import stat

@@ -1,7 +1,5 @@
 """The formats of the files that `edits` changes: containerd's TOML and crictl's YAML."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import re

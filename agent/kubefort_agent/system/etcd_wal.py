@@ -4,8 +4,6 @@ A member acknowledges an entry or votes only after it has synced that to its WAL
 state. A power failure before the first sync leaves a WAL that has no useful data and prevents etcd from ever joining.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

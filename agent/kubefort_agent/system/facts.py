@@ -1,7 +1,5 @@
 """Gather the host facts that affect the desired state, and the facts that the agent reports."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import itertools

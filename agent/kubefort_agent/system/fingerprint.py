@@ -1,7 +1,5 @@
 """Detect file changes without reading the file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """The host as resources see it: a file system root, system interfaces, and data from the coordinator."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Find a host's files below a root directory."""
 
-from __future__ import annotations
-
 import functools
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Watch files for changes with inotify(7), to avoid frequent polling."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """Read the systemd journal of one unit."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import AsyncGenerator

@@ -1,7 +1,5 @@
 """Kernel parameters and modules."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Types and helpers shared by the log readers: timestamped lines in batches of bounded size."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from datetime import datetime

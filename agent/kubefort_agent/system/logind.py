@@ -1,7 +1,5 @@
 """Read how long systemd-logind lets a process delay a shutdown (logind.conf(5)), and reload logind."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run coroutines in other threads, so that a blocking call, such as one to a dead disk, delays nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import threading

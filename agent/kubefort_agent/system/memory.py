@@ -1,7 +1,5 @@
 """Return memory to the kernel after a burst of work, because the agent is idle most of the time."""
 
-from __future__ import annotations
-
 import ctypes
 import gc
 

@@ -1,7 +1,5 @@
 """List the mounts of pods and of other users of a directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.system.mounts import table

@@ -1,7 +1,5 @@
 """Find what the host's owner has laid over the settings that the agent writes. No result has a secret value."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Install packages with apt, dnf or zypper, from the repositories that are configured on the host."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kubefort.system.process import run

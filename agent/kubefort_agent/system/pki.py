@@ -1,7 +1,5 @@
 """Generate keys and CSRs and inspect certificates, in a child process (pki_child)."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

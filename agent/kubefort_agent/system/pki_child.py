@@ -1,7 +1,5 @@
 """The child process that handles keys, CSRs and certificates for `pki`. Only this file imports cryptography."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 from typing import Any

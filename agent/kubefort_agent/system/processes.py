@@ -3,8 +3,6 @@
 A pod chooses the names, arguments and number of its processes. Its cgroup excludes them before any is read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Disable and restore swap: active areas, fstab entries and systemd units."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

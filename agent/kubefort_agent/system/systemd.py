@@ -1,7 +1,5 @@
 """Query and control systemd units with systemctl."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

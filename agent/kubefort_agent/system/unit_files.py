@@ -1,7 +1,5 @@
 """Read a service's unit file and drop-ins as systemd does (systemd.unit, systemd.exec and systemd.service)."""
 
-from __future__ import annotations
-
 import glob
 import re
 import shlex

@@ -4,8 +4,6 @@ The routes have no lifetime: they outlast this process. This uses raw netlink, b
 route, and there may be thousands of Service addresses.
 """
 
-from __future__ import annotations
-
 import errno
 import math
 import socket

@@ -14,8 +14,6 @@ one. If there is none, it announces the address again.
 The route and the address have no lifetime, so they survive a crash or a restart of this process.
 """
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from urllib.parse import urlsplit

@@ -3,8 +3,6 @@
 IPv4 uses gratuitous ARP (RFC 5227). IPv6 uses unsolicited neighbour advertisements (RFC 4861 section 7.2.6).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import socket

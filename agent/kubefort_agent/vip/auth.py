@@ -9,8 +9,6 @@ The eight bytes from "seconds" to "counter" form one sequence number, which is c
 correct clock: see Sequence and Verifier.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ A filter has two registers. Loads, arithmetic and comparisons work on register A
 Documentation/networking/filter.rst in Linux.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import socket

@@ -1,7 +1,5 @@
 """Send requests to the status socket of kubefort-vip from another process."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -6,8 +6,6 @@
 Both versions may be followed by the 28-byte trailer from auth.py. This module does no I/O and raises only CodecError.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import Any

@@ -12,8 +12,6 @@ The sockets are polled when the event loop is awake anyway. Long work is done in
 milliseconds at a time, so that no advertisement is late.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -12,8 +12,6 @@ Connections from the new master itself and from its pods cannot be forwarded, be
 source is a local address. connections.py resets them at once, and those that remain when the drain ends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """The UDP socket on which routers subscribe to the holder's connections and receive them. See flow_messages.py."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import sys

@@ -10,8 +10,6 @@ The keys, modes and sequence numbers are those of the advertisements; key id 0 m
 number of the subscriber's process, so that a restart does not make old messages valid again.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 import struct

@@ -1,7 +1,5 @@
 """Validate the advertisements of one VRRP group, track its routers, and build this router's advertisements."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A server is down if the evidence is conclusive: for example, it refuses connecti
 timeout, or an error that all API servers may share, is weaker evidence, and only makes the server slow.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -1,7 +1,5 @@
 """The part of the event loop that holds the API's virtual IP: packets, timers, netlink, health checks and status."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

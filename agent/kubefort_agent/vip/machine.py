@@ -16,8 +16,6 @@ It extends the RFC in these ways:
   or rejected authentication.
 """
 
-from __future__ import annotations
-
 import math
 from enum import Enum
 

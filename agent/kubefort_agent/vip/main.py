@@ -3,8 +3,6 @@
 kubefort.model.network.vip defines its configuration file and its status socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

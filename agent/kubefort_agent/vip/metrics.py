@@ -1,7 +1,5 @@
 """Format the status as Prometheus metrics. This runs in a separate process, because the router serves no HTTP."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A layer 2 address gets a valid lifetime, so the kernel removes it if this process stops renewing it.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -1,7 +1,5 @@
 """Hold the VIP: add it to the interface with a limited lifetime, renew it, announce it, and install its routes."""
 
-from __future__ import annotations
-
 import _thread
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Check before the first use of a VIP whether another host uses it, and which VRRP routers are on the network."""
 
-from __future__ import annotations
-
 import select
 import time
 

@@ -4,8 +4,6 @@ It has two parts: one for the API's virtual IP, and one for Service addresses. A
 file exists.
 """
 
-from __future__ import annotations
-
 import select
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Keep the event loop on time and notify systemd. If the host denies a feature, warn and continue without it."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

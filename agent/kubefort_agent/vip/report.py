@@ -1,7 +1,5 @@
 """Report what kubefort-vip does: its counters, its recent events and its status document."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Iterable

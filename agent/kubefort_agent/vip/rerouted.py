@@ -9,8 +9,6 @@ The announcers of a Service address do the same. A copy does not say for which a
 the destinations of the connections that began in the last NEW_S.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from urllib.parse import urlsplit
 

@@ -5,8 +5,6 @@ file is written to disk every few minutes, with a number higher than any that is
 power loss that also resets the clock, the router resumes from that number, so its peers do not see a replay.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import struct

@@ -1,7 +1,5 @@
 """Raw sockets for VRRP (IP protocol 112): multicast or unicast, over IPv4 or IPv6, with TTL 255."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Serve the status socket: read one line with a VipRequest, write one line with a VipReply, close the connection."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -6,8 +6,6 @@ pyroute2 can neither destroy a socket nor let the kernel filter by address. It n
 one step, where this module needs 5 ms.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -7,8 +7,6 @@ exist on this host is not affected.
 A flow is a byte string in wire order: server address, client address, server port, client port.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 

@@ -1,7 +1,5 @@
 """Start, resume and follow operations, for commands that do nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path

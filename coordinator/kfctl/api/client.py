@@ -1,7 +1,5 @@
 """A ControlService client that takes and returns documents, and converts gRPC errors to readable ones."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

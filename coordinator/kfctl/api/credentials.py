@@ -1,7 +1,5 @@
 """The operator's configuration: the coordinator's address and the operator's client certificate."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

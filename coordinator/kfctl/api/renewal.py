@@ -1,7 +1,5 @@
 """Renew the operator certificate in the last third of its lifetime, and when the fleet CA is rotated."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Awaitable, Callable
 from pathlib import Path

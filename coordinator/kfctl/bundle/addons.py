@@ -1,7 +1,5 @@
 """Work out which charts and images the add-ons in cluster.yaml need, and download the charts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -3,8 +3,6 @@
 The layout keeps the registry's manifests byte for byte, so the image keeps its digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

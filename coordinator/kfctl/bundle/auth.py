@@ -3,8 +3,6 @@
 Each challenge gets a new ORAS backend, because a backend keeps an expired token and sends its token to every origin.
 """
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

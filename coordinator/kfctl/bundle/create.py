@@ -1,7 +1,5 @@
 """`kfctl bundle create`: download everything that one Kubernetes version needs from the upstream sources."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -3,8 +3,6 @@
 Docker's SDK decodes the entries and runs the credential helpers.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Download files over HTTP(S) with retries and resumption, and verify their SHA-256 checksums before use."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import http.client

@@ -1,7 +1,5 @@
 """Read kubeadm's list of images from its source code, on a system for which kubeadm is not built, such as macOS."""
 
-from __future__ import annotations
-
 import re
 
 from kubefort.errors import InvalidInput

@@ -1,7 +1,5 @@
 """Find the patch release that a minor version, such as v1.36, stands for."""
 
-from __future__ import annotations
-
 import queue
 import re
 import threading

@@ -1,7 +1,5 @@
 """Find the container images that Kubernetes objects name. The functions do no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

@@ -3,8 +3,6 @@
 urllib resolves the Location header and stops loops. Unlike requests, it trusts the host's CAs and ignores ~/.netrc.
 """
 
-from __future__ import annotations
-
 import urllib.error
 from collections.abc import Mapping
 from http.client import HTTPMessage

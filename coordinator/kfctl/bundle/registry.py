@@ -4,8 +4,6 @@ The ORAS SDK (see auth.py) only authenticates. Its own requests (0.2.43) give th
 target's token server, neither verify nor resume a blob, and lose the bytes of a manifest, and with them its digest.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import hashlib

@@ -1,7 +1,5 @@
 """Read the operator's public keys, and describe the signature of a bundle or a release."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 

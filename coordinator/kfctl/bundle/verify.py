@@ -1,7 +1,5 @@
 """Verify the files of a bundle against its manifest."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

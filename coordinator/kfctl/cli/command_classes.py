@@ -1,7 +1,5 @@
 """How every command and group of kfctl lays out its options, and answers a command line that it does not know."""
 
-from __future__ import annotations
-
 import click
 
 _GROUPED_FROM = 13

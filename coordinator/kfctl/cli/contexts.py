@@ -10,8 +10,6 @@ A context is a named configuration, ~/.config/kubefort/NAME.json. The first rule
 A standalone kfctl, which is that of the wheel, treats every cluster as remote, and refuses to act on the local host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib.util
 import os

@@ -4,8 +4,6 @@
 order, and a command without its group.
 """
 
-from __future__ import annotations
-
 SYNONYMS = {
     "list": ("ls", "get", "show", "describe", "inspect", "view", "print"),
     "delete": ("rm", "del", "remove", "destroy"),

@@ -4,8 +4,6 @@ Most hints come from the coordinator, which cannot know what this machine calls 
 changed, because some are for a host. A fix says where it runs, and so can get the flag.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The arguments and options with which `status`, `nodes` and `doctor` select hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

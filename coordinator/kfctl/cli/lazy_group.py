@@ -1,7 +1,5 @@
 """The root command group, which imports subcommands on demand and turns errors into messages and exit codes."""
 
-from __future__ import annotations
-
 import errno
 import importlib
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Options, parameter types and helpers that several commands share."""
 
-from __future__ import annotations
-
 import copy
 import re
 import sys

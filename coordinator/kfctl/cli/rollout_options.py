@@ -3,8 +3,6 @@
 A command passes the options on with `rollout.applied_to(SomeArguments(...))`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import os

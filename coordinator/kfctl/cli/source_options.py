@@ -1,7 +1,5 @@
 """The options that say where the files of a bundle are downloaded from."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable

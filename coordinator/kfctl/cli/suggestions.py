@@ -1,7 +1,5 @@
 """Name the command or the option that an operator probably meant. Nothing is ever run on a guess."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """kfctl accept-data: go on with a replaced disk, or with the older data that etcd has come back with."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

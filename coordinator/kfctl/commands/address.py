@@ -1,7 +1,5 @@
 """kfctl address: follow hosts to new IP addresses."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl adopt: take over a cluster that kubeadm created."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

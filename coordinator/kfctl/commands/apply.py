@@ -1,7 +1,5 @@
 """kfctl apply: apply a changed cluster.yaml to a running cluster."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kfctl audit: show who changed what, and who received which credential."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

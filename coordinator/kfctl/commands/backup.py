@@ -1,7 +1,5 @@
 """kfctl backup: save the whole cluster in one encrypted file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl bundle: manage bundles of Kubernetes binaries and images."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """kfctl certs: manage certificates and keys."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal

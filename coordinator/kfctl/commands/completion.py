@@ -1,7 +1,5 @@
 """kfctl completion: print a shell completion script."""
 
-from __future__ import annotations
-
 import click
 
 

@@ -1,7 +1,5 @@
 """kfctl config: create, view, edit and validate cluster.yaml files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """kfctl coordinator: act on the coordinators themselves."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

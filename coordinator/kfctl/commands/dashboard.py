@@ -1,7 +1,5 @@
 """kfctl dashboard: show the cluster in a browser."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """kfctl doctor: diagnose problems and suggest fixes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

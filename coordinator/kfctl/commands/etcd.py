@@ -1,7 +1,5 @@
 """kfctl etcd: maintain etcd and manage its snapshots."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

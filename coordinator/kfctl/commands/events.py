@@ -1,7 +1,5 @@
 """kfctl events: show the events of the cluster's hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl init: create a cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """kfctl join: join this host to a cluster."""
 
-from __future__ import annotations
-
 import os
 from typing import BinaryIO
 

@@ -1,7 +1,5 @@
 """kfctl kubeconfig: generate a kubeconfig for an administrator or a user."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

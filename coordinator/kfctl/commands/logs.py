@@ -1,7 +1,5 @@
 """kfctl logs: print the logs of a cluster component."""
 
-from __future__ import annotations
-
 import click
 
 from kfctl.cli.options import DURATION, Output, output_option, run

@@ -1,7 +1,5 @@
 """kfctl metrics: let Prometheus scrape the coordinators."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl node: drain, label, pause, reboot, power, fence or remove a node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl nodes: list the cluster's hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """kfctl operation: list, watch, pause, resume or abort operations."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """kfctl operator: manage who can use kfctl."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

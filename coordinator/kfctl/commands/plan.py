@@ -1,7 +1,5 @@
 """kfctl plan: show pending changes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """kfctl reset: clean up this host."""
 
-from __future__ import annotations
-
 import click
 
 from kfctl.cli.options import (

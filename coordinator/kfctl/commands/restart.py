@@ -1,7 +1,5 @@
 """kfctl restart and kfctl node reboot: restart a component, or whole hosts, in a rollout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """kfctl restore: find out what the cluster has lost, and restore it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

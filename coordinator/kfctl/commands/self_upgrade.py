@@ -1,7 +1,5 @@
 """kfctl self-upgrade: upgrade Kubefort itself."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """kfctl shutdown: stop the whole cluster before the power goes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl status: show the health of the cluster."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import click

@@ -1,7 +1,5 @@
 """kfctl support-bundle: collect state, logs and facts in one archive."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """kfctl token: manage join tokens."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

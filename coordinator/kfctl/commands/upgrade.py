@@ -1,7 +1,5 @@
 """kfctl upgrade: upgrade or roll back Kubernetes."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kfctl verify: verify a bundle, or the packages of a Kubefort release."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl version: print version information."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """kfctl vip: inspect or move the virtual IP."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

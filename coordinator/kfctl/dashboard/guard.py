@@ -8,8 +8,6 @@ Other users of this host, and any site that the browser has open, can send reque
     another loopback port    would receive a cookie, so the secret travels in the Authorization header instead
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Cut long lists into pages, so that the size of an answer to the page does not grow with the fleet."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Pick the fields that the page shows. Nothing else, such as the cluster's settings, reaches the browser."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from kubefort.diagnosis import vip

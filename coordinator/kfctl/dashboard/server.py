@@ -1,7 +1,5 @@
 """Serve the page and its data over HTTP on loopback, with Starlette and Uvicorn."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Fetch what the page shows from the coordinator: once for all tabs, and only while a tab asks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ A step is all phases with one name. A phase that acts on a batch counts once for
 the batch, because the coordinator records no separate times for them.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Build the answer to the page's one request: the state of the connection, the verdict, and the data of one view."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence

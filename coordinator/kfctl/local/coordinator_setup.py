@@ -1,7 +1,5 @@
 """Set up and start the coordinator on this host, and create the operator credentials for kfctl."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Find damage in those of this host's Kubefort files that nothing may rebuild (docs/concepts/damaged-files.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

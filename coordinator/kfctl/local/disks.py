@@ -1,7 +1,5 @@
 """The directories of this host whose disks are missing. `kfctl status` imports this, so it must load quickly."""
 
-from __future__ import annotations
-
 import os
 
 from kubefort.disks import Disks

@@ -1,7 +1,5 @@
 """Enrol this host with a token, store its client certificate, start its agent, and watch its operation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Find the expired certificates of the machine that kfctl runs on. This needs no coordinator and no API server."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import shlex

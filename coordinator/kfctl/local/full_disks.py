@@ -1,7 +1,5 @@
 """Find the full disks of the host that kfctl runs on, and what fills them. This writes nothing, and needs no leader."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass

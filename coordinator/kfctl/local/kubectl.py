@@ -1,7 +1,5 @@
 """Set up kubectl for the person who runs kfctl on a control-plane host."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

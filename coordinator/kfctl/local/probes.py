@@ -4,8 +4,6 @@ This is all the I/O of kfctl.actions.recovery.cluster_view. Every answer has a t
 that could not be read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

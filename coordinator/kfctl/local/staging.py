@@ -1,7 +1,5 @@
 """Hand files to the leading coordinator, which may be on another host, and cannot read other users' files."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ipaddress

@@ -1,7 +1,5 @@
 """The host that kfctl runs on: its name, its addresses, its facts, its services."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

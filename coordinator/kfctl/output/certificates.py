@@ -1,7 +1,5 @@
 """Format the certificates that agents report for `kfctl certs list`, and read certificate files."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

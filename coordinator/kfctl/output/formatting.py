@@ -1,7 +1,5 @@
 """Format tables, durations, sizes and JSON for output."""
 
-from __future__ import annotations
-
 import functools
 import json
 import time

@@ -1,7 +1,5 @@
 """Show an operation on a terminal as a table that updates in place."""
 
-from __future__ import annotations
-
 import time
 
 import rich.live

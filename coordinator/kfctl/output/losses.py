@@ -1,7 +1,5 @@
 """Show what an operation loses, in a plan and before the question that confirms it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from kubefort.model.operations.operation import Loss, OperationState, degraded_workloads

@@ -1,7 +1,5 @@
 """Follow an operation until it finishes, and report it as log lines, as JSON or as a live table (live_table.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Format the coordinator's overview for `kfctl status` and `kfctl nodes`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kubefort import findings

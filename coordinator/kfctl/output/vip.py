@@ -1,7 +1,5 @@
 """Format `kfctl vip status`: the virtual IP, Service addresses and BGP sessions, as text and as JSON. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from kubefort import findings

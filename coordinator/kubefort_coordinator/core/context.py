@@ -1,7 +1,5 @@
 """Wire the coordinator's components into the one context that services, operations and phases receive."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable

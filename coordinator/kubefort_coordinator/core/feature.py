@@ -4,8 +4,6 @@ A feature subclasses Feature, and overrides what it needs. It keeps its records 
 and what it has only observed in `coordinator.memory`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path

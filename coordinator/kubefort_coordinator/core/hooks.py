@@ -1,7 +1,5 @@
 """The moments at which the core calls its features. core.feature has the methods that receive them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Literal, NamedTuple
 

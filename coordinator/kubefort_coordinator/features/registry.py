@@ -1,7 +1,5 @@
 """The one list of features. Scheduled operations that are due at the same time start in this order."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature, install
 from kubefort_coordinator.features.addons.feature import Addons

@@ -5,8 +5,6 @@ chart                  a chart archive; the same directory always gives the same
 values                 YAML as it is; inline values become the last values file
 """
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

@@ -1,7 +1,5 @@
 """Validate `addons`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

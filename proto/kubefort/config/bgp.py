@@ -1,7 +1,5 @@
 """Validate `bgp`, and that the hosts which must announce an address have a peer for it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

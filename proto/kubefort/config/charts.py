@@ -1,7 +1,5 @@
 """Download Helm charts, with the real helm."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

@@ -3,8 +3,6 @@
 docs/reference/cis.md lists them, together with the checks of files.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple

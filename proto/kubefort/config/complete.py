@@ -4,8 +4,6 @@ An omission never changes an immutable setting or a version, and never removes d
 file as JSON data that matches the schema, and the settings of the running cluster.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Mapping
 from pathlib import PurePosixPath

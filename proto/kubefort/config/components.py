@@ -1,7 +1,5 @@
 """Validate the settings of the components: what would keep one from starting, or Kubefort from managing it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ fields of the released binaries up to 1.34; later fields are from the API refere
 stay, because the configuration of an adopted cluster can still have them.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 from collections.abc import Callable, Iterator, Mapping

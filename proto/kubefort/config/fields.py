@@ -3,8 +3,6 @@
 A field's description is the docstring below it. Python does not keep those, so they are read from the source.
 """
 
-from __future__ import annotations
-
 import ast
 import functools
 import inspect

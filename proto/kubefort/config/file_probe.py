@@ -4,8 +4,6 @@ With --write-config-to, both load and validate the file, and exit before they op
 kubelet and the API server have no such flag.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ A table lists what `--help` prints from OLDEST to NEWEST. It lacks hidden flags 
 component's binary, if there is one, has the last word on a name that the table does not confirm.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Callable, Iterable, Iterator

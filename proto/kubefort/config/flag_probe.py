@@ -4,8 +4,6 @@ Every component parses its flags, and the control plane also checks its feature 
 It opens no port and no data. Only exit codes count, and a binary that cannot run here says nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

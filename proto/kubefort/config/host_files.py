@@ -1,7 +1,5 @@
 """Validate `files`, `registries` and `proxy`, and read the files that they name."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 Also accept a name alone as an entry of `addons`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from kubefort.config.problem import ConfigProblem

@@ -5,8 +5,6 @@ when SOURCE changes, if they may still use sudo, and removes them at reset. A us
 child process that runs as that user, so a symlink in the home directory gains nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

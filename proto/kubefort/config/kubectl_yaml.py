@@ -4,8 +4,6 @@ PyYAML parses the text, but its types differ from kubectl's. For kubectl, `=`, `
 and `n` are booleans, `1e3` and `0o17` are numbers, keys become strings, and an anchor may be defined again.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

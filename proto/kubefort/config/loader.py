@@ -3,8 +3,6 @@
 The semantic checks are in kubefort.config.validation, which the coordinator also uses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Read operator-supplied Kubernetes manifests: YAML files with one or more objects."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

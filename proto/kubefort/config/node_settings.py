@@ -3,8 +3,6 @@
 The rules are those of pkg/kubelet/apis/config/validation and pkg/proxy/apis/config/validation.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Validate a patch for a static pod. kubelet ignores an invalid manifest, and the component then does not run."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Validate `hosts[].bmc` and `fencing`, and read the files that they name."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A finding of the validation of cluster.yaml."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -1,7 +1,5 @@
 """Check plain data against a document type and report every error with its path (msgspec stops at the first)."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterator
 from typing import Any

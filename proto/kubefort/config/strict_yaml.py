@@ -6,8 +6,6 @@ documents, files over 1 MiB, and deep nesting.
 Scalars mean what they mean to kubectl and Helm, because cluster.yaml carries values, patches and settings for them.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, field

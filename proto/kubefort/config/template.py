@@ -1,7 +1,5 @@
 """The commented cluster.yaml with every default, printed by `kfctl config print-defaults`."""
 
-from __future__ import annotations
-
 import textwrap
 import typing
 from collections.abc import Iterator

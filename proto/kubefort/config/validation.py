@@ -4,8 +4,6 @@ Limits are those of kube-apiserver 1.36 (`--service-cluster-ip-range`: at most 2
 least 10 Service addresses; a node's pod subnet is a /24 or /64), of RFC 1123 names, and of RFC 9568 (VRRP).
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import re

@@ -1,7 +1,5 @@
 """Validate a component's volumes, and that they make the files in its flags available."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence

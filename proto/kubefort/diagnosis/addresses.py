@@ -1,7 +1,5 @@
 """Report a host that no longer has its address, with the one command that moves it and the hosts that it depends on."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kubefort import findings

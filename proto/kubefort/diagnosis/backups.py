@@ -1,7 +1,5 @@
 """Report etcd snapshots and backups that are missing or out of date."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kubefort import findings

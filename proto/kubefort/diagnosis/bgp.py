@@ -1,7 +1,5 @@
 """Examine the BGP sessions of a host, and explain each cause of a failure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kubefort import findings

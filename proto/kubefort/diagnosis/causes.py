@@ -1,7 +1,5 @@
 """Leave out the findings that are only symptoms of another, so that one fault gives one finding."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Judge the cluster from the coordinator's overview. `diagnose` lists all checks, in the order of their findings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 from kubefort import findings

@@ -5,8 +5,6 @@ but without a message or fixes. It sends the status of only a few hosts of each 
 again, and takes the group's message and fixes from them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Count, select and order the hosts of an overview. Each host is reduced to a row, which the coordinator caches."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple

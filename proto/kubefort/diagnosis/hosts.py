@@ -1,7 +1,5 @@
 """Examine one host, from what the coordinator knows about it. Each check yields complete findings."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

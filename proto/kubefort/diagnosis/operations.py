@@ -1,7 +1,5 @@
 """Judge the operations: those that have stopped or keep waiting, and what they have left unfinished."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kubefort import findings

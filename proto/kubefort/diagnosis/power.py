@@ -1,7 +1,5 @@
 """Explain the absence of a host by its power: it is off, fenced, held off or rebooting."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Detect that etcd has lost its quorum, from what the control-plane hosts report, and suggest how to get it back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 

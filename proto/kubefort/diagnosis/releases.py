@@ -1,7 +1,5 @@
 """Report the versions of Kubernetes and containerd in a cluster that should be replaced."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kubefort import findings

@@ -1,7 +1,5 @@
 """Judge the virtual IP from what the control-plane hosts report."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

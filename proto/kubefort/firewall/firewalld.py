@@ -5,8 +5,6 @@ interface moves to another zone. firewalld loads a new policy only in a reload, 
 to zones and policies. These are recorded first and made again afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Apply a set of rules to each firewall of this host. `root` is the prefix of every path."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.firewall import firewalld, ufw

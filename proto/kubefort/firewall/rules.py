@@ -1,7 +1,5 @@
 """The traffic that a host's firewall must allow, independent of the firewall. No I/O."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kubefort.kubeadm import ports

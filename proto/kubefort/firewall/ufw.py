@@ -3,8 +3,6 @@
 ufw takes one slow process for each change, so the current rules are read from its files instead of `ufw status`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Addresses derived from the cluster settings: Service IPs and the control-plane endpoint."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

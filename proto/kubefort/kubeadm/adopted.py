@@ -1,7 +1,5 @@
 """Read the kubelet and kube-proxy settings of a kubeadm cluster and of its hosts. No I/O."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

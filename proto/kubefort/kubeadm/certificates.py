@@ -3,8 +3,6 @@
 The agent creates keys and CSRs from this table. The coordinator signs according to its own copy of the table.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

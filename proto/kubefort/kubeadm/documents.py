@@ -1,7 +1,5 @@
 """Build, merge and compare configuration documents, such as a KubeletConfiguration."""
 
-from __future__ import annotations
-
 import base64
 import math
 import re

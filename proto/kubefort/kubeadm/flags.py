@@ -4,8 +4,6 @@ The sources are cmd/kubeadm/app/phases/controlplane/manifests.go and cmd/kubeadm
 adds the flags that depend on the version or on the state of the host.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping
 from fnmatch import fnmatchcase

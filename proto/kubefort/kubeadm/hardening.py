@@ -3,8 +3,6 @@
 kubefort.config.cis has the checks of the CIS Kubernetes Benchmark that `profile: cis` meets.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.model.document import Object

@@ -3,8 +3,6 @@
 In a NodeSpec, `cluster.kubelet` already includes the host's own settings.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Names and ports shared by the agent, the coordinator and kfctl."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from kubefort.model.hosts.spec import BalancerKind

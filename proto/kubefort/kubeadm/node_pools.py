@@ -1,7 +1,5 @@
 """What a node pool gives to its hosts. The order is cluster, pool, host: each overrides the one before it. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

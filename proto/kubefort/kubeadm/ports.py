@@ -1,7 +1,5 @@
 """The ports of a cluster. Preflight checks, firewall rules and docs/reference/ports.md all come from this table."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import Literal

@@ -1,7 +1,5 @@
 """The kube-proxy configuration for all run modes (cmd/kubeadm/app/phases/addons/proxy)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kubefort.kubeadm.addresses import host_port

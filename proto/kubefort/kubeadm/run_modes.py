@@ -1,7 +1,5 @@
 """The components that a host runs, and their run modes."""
 
-from __future__ import annotations
-
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
 from kubefort.kubeadm.proxy import proxy_mode

@@ -1,7 +1,5 @@
 """Upgrade rules from kubernetes.io/releases/version-skew-policy. This module does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from math import ceil

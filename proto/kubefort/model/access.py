@@ -1,7 +1,5 @@
 """The roles of operators, the lifetimes of credentials, and the entries of the audit log."""
 
-from __future__ import annotations
-
 from typing import Literal, get_args
 
 from kubefort.model.document import Document

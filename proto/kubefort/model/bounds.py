@@ -5,8 +5,6 @@ it. Text, lists and numbers are cut to fit, so that a long message never locks o
 is refused, because identifiers end up in commands and configuration files.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import itertools

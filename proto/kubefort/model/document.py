@@ -1,7 +1,5 @@
 """Encode documents as JSON, and decode them with validation."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import functools

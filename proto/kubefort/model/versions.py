@@ -6,8 +6,6 @@ Each row of ROWS applies from its version until a later row overrides it. A mino
 v1.38.0-alpha.2 was read: it needs no row here, but has entries in the modules runtimes and removed_flags.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 

@@ -3,8 +3,6 @@
 This module imports cryptography, so import it lazily from code that does not otherwise need that.
 """
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import warnings

@@ -1,7 +1,5 @@
 """Clear the enrolment state of a host, and explain how to enrol it again."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The names of the versions of a fleet CA, and the CA bundles that clients trust while it is rotated."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

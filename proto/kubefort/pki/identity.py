@@ -3,8 +3,6 @@
 cryptography and grpc are imported inside functions to keep the memory use of an idle agent low.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import hashlib

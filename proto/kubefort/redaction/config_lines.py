@@ -1,7 +1,5 @@
 """Hide credentials in lines of configuration files before they reach a plan, an event or a log."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """Hide the known values of a cluster's secrets, also if they are encoded, cut off or split over lines."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

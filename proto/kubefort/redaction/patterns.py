@@ -1,7 +1,5 @@
 """Recognize secrets in logs and messages by their form, or by the name in front of them. The names stay."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

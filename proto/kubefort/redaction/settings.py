@@ -1,7 +1,5 @@
 """Which cluster settings are public, and which can hold a credential."""
 
-from __future__ import annotations
-
 import re
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A value that is hidden disappears from every log, so numbers, addresses, paths a
 their name says so.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Restore and inspect etcd data with etcdutl, or with etcdctl for etcd 3.4 and 3.5."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Atomic, durable file operations that survive a power failure. All file writes go through this module."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

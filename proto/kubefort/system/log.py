@@ -1,7 +1,5 @@
 """Log to standard error: one line per entry with a journald priority prefix under systemd, otherwise plain text."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """What is mounted on a host, and what is configured to be (proc_pid_mountinfo(5), fstab(5), systemd.mount(5))."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

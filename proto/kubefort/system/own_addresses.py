@@ -1,7 +1,5 @@
 """The addresses of this host, and how long each of them lasts (ip-address(8))."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import ipaddress

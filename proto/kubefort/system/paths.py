@@ -1,7 +1,5 @@
 """Paths on a host. Kubefort uses its own directories, and kubeadm's paths for Kubernetes files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 CONFIG = Path("/etc/kubefort")

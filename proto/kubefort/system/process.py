@@ -1,7 +1,5 @@
 """Run subprocesses without a shell, with timeouts and typed errors. All subprocesses start in this module."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Find out whether a host is up, or a server listens."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Timeouts and exponential backoff."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Iterator

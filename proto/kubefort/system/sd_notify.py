@@ -1,7 +1,5 @@
 """Report readiness and status to systemd. See sd_notify(3)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

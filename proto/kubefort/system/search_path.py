@@ -1,7 +1,5 @@
 """Find binaries whatever PATH the caller has: `su` omits the sbin directories, and sudo may omit /usr/local/bin."""
 
-from __future__ import annotations
-
 import os
 
 SYSTEM_DIRECTORIES = ("/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin")

@@ -1,7 +1,5 @@
 """Find out whether systemd is stopping this process because the host powers off or reboots."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from kubefort.system.process import run

@@ -4,8 +4,6 @@ A key is ECDSA P-256, or RSA (PKCS #1 v1.5) with at least 2048 bits, in PEM. The
 file's exact bytes. It is stored next to the file as NAME.sig: in base64, raw, or in a Sigstore bundle (JSON).
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

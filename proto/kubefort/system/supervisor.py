@@ -1,7 +1,5 @@
 """The contract of background work that must not end its process, and the supervisor that runs it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

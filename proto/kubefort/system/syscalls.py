@@ -1,7 +1,5 @@
 """System calls that the package's Python lacks in `os`, because conda-forge builds it against glibc 2.17."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 

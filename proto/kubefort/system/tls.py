@@ -1,7 +1,5 @@
 """TLS contexts for HTTPS clients."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from pathlib import Path

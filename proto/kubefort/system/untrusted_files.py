@@ -1,7 +1,5 @@
 """Read files from a directory that another user may control, and may change while they are read."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

@@ -6,8 +6,6 @@ Variables:
     REJUDGE=1 runs nothing, and judges the histories that the last run has left in RESULTS=build/rollouts.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """A small client for the Kubernetes API. It shares nothing with the coordinator's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

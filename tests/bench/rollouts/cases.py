@@ -1,7 +1,5 @@
 """Fixed clusters, each with a fault that a rollout once had. CLUSTER=NAME runs one, and so does `make test`."""
 
-from __future__ import annotations
-
 from tests.bench.rollouts.scenario import Action, Attempt, Fault, Guard, Scenario, Workload
 
 _HELPER = Workload("helper", "Pod", placement="pin", nodes=("w1",), finishes_after_s=10.0)

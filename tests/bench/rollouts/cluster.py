@@ -3,8 +3,6 @@
 DIRECTORY has scenario.json. It gets history.json, kfctl.log, and the logs of the coordinator and the control plane.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -3,8 +3,6 @@
 They listen on their usual ports, so the caller must be in a network namespace of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

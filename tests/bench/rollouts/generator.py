@@ -6,8 +6,6 @@ Every other cluster also gets a constraint on where its pods can run, from a dec
 Three in four clusters have zones, and two in three have node pools.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

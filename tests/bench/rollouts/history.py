@@ -3,8 +3,6 @@
 Times are Unix times. A `key` is NAMESPACE/NAME, or the name of an object without a namespace, or a pod's UID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The real coordinator, and simulated agents that upgrade or reboot the simulated kubelets."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

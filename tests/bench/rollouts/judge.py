@@ -1,7 +1,5 @@
 """Judge a history. This module imports nothing from Kubefort. docs/measured-method.md defines the figures."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator, Sequence

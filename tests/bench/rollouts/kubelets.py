@@ -1,7 +1,5 @@
 """Simulated kubelets. They report nodes and pods as real ones do, and a container starts or stops in about a second."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

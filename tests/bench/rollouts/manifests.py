@@ -1,7 +1,5 @@
 """The Kubernetes objects of a scenario's workloads and guards."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.bench.rollouts.api import Object

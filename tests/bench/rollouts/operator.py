@@ -1,7 +1,5 @@
 """The operator, who reads each plan with the real kfctl, runs the command, and tries other flags after a stop."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

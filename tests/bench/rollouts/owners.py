@@ -1,7 +1,5 @@
 """The people and controllers that own the workloads. They create them, and change them during the rollout."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

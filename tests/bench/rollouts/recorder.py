@@ -1,7 +1,5 @@
 """Fill a History from watches and from the API server's audit log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """Describe a cluster for a person who has to find out why it failed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

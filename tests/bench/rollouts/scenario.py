@@ -1,7 +1,5 @@
 """What happens in one cluster: its workloads, what their owners do, and the operator's commands."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

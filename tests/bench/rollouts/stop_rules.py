@@ -1,7 +1,5 @@
 """The stated rules that can stop a rollout, applied to a history. This module imports nothing from Kubefort."""
 
-from __future__ import annotations
-
 import fnmatch
 from collections.abc import Iterator
 from dataclasses import dataclass

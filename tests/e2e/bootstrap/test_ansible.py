@@ -1,7 +1,5 @@
 """The real ansible-playbook runs the unmodified example, over SSH and with sudo. The tests run in order."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The tests run in order. On host `one`, `kfctl init` fails in every way and then succeeds; on `two`, `kfctl join` does.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

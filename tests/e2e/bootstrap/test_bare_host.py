@@ -1,7 +1,5 @@
 """A host without Python, containerd, runc, Docker and CNI plugins gets its runtime from the bundle. Run in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

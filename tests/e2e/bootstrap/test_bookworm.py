@@ -1,7 +1,5 @@
 """The oldest supported stack (bookworm, Kubernetes v1.29, etcd 3.4): a bootstrap and a blackout. Run in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, bundle

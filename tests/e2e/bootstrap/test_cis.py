@@ -1,7 +1,5 @@
 """Check `profile: cis` on the processes, files and API of a real cluster."""
 
-from __future__ import annotations
-
 import json
 from pathlib import PurePath
 

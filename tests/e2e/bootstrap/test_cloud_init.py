@@ -1,7 +1,5 @@
 """Unattended joins with the real cloud-init on a container host. The tests run in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Host, Lab, artifacts, debian, vm_image

@@ -1,7 +1,5 @@
 """`kfctl init` without a bundle, from a mirror on the lab's machine, and what it leaves for kubectl. Run in order."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field

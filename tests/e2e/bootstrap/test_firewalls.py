@@ -1,7 +1,5 @@
 """A control plane with firewalld and NetworkManager, and a worker with ufw and systemd-networkd. Tests run in order."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 

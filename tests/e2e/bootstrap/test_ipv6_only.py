@@ -1,7 +1,5 @@
 """Three control-plane hosts without an IPv4 address, with the CNI plugins of the bundle. Run in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, bundle, network

@@ -1,7 +1,5 @@
 """The kubelet's defaults, and changes to `kubelet` and `kubeProxy`, in a real cluster. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A worker with its own containerd root, socket and second runtime keeps them through join, upgrade and reset."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

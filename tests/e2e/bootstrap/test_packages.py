@@ -1,7 +1,5 @@
 """Install, upgrade (while the cluster runs), remove and purge the packages on bookworm and trixie. Run in order."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check that cluster.yaml settings take effect in a real cluster."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

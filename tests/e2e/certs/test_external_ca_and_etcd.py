@@ -1,7 +1,5 @@
 """A cluster with external etcd and external CAs. The tests run in order."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

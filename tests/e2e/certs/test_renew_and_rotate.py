@@ -3,8 +3,6 @@
 Each step starts its own load with the current admin kubeconfig, because one from before `accept` stops working.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import time

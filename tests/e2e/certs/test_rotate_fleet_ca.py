@@ -1,7 +1,5 @@
 """Rotate the fleet CA twice: with every host, then without a worker that is readmitted afterwards."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Drift on a control-plane host is corrected and reported, and a reset leaves nothing behind."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

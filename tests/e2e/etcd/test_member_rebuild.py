@@ -1,7 +1,5 @@
 """An etcd member that loses its data is rebuilt automatically. If two of three do, nothing is changed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Save an etcd snapshot, and restore etcd after most control-plane hosts are lost. The tests run in order."""
 
-from __future__ import annotations
-
 import base64
 import json
 from typing import Any

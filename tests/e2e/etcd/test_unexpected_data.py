@@ -1,7 +1,5 @@
 """etcd comes back with older data. Each way out that `kfctl doctor` offers leads to a healthy cluster. Run in order."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """All of etcd comes back older, and with it the coordinators' state. Follow docs/recovery/unexpected-data.md."""
 
-from __future__ import annotations
-
 import json
 import time
 

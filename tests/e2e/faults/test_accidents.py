@@ -3,8 +3,6 @@
 The accidents were chosen without reading the checks. They share one cluster, and the full disk must remain the last.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import time

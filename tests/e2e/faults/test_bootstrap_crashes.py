@@ -3,8 +3,6 @@
 The process gets SIGKILL before and after each step. The operation must resume each time and yield a healthy cluster.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, bundle

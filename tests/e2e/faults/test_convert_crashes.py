@@ -4,8 +4,6 @@ Either the coordinator crashes before and after every journal entry, or all agen
 resource. The tests run in order.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 

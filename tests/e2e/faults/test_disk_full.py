@@ -1,7 +1,5 @@
 """A disk fills up while a bundle or an artifact is written: the error says so, and a retry succeeds."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

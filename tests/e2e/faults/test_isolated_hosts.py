@@ -3,8 +3,6 @@
 Each host uses a different run mode. The lab has no registry, DNS server or time server.
 """
 
-from __future__ import annotations
-
 import json
 import time
 

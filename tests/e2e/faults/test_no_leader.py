@@ -3,8 +3,6 @@
 The operator knows nothing but what `kfctl doctor -o json` prints.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 Whenever the simulation has settled, the real cluster must reach the same operations, nodes, findings and fixes.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

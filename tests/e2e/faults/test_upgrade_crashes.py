@@ -12,8 +12,6 @@ Environment:
     STEP: Which versions to upgrade between; see tests/support/cluster/upgrade_versions.py.
 """
 
-from __future__ import annotations
-
 import os
 
 import pytest

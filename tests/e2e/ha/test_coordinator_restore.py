@@ -1,7 +1,5 @@
 """Recover with a backup after losing the coordinator's host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

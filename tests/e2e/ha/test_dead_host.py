@@ -1,7 +1,5 @@
 """With the defaults, no single host matters: not to DNS, a Service, kfctl, a join or a rollout. Run in order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Five control-plane hosts, with kube-proxy in nftables mode and the CNI plugins of the bundle. Run in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

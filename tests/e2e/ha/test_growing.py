@@ -1,7 +1,5 @@
 """One host becomes three; the virtual IP and the endpoint are added, changed and removed. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

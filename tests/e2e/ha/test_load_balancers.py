@@ -1,7 +1,5 @@
 """Add, replace and remove load balancers in a running cluster under load. The tests run in order."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 

@@ -1,7 +1,5 @@
 """With three coordinators, a rolling reboot includes the leader's host. kfctl on another host keeps following."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab

@@ -1,7 +1,5 @@
 """Lose the control plane three times, and run `kfctl restore` on a new host each time. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

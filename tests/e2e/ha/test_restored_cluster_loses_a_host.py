@@ -1,7 +1,5 @@
 """Restore a cluster that had three coordinators on a new host, add two more, and cut the power of the first."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

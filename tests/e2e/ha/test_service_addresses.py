@@ -3,8 +3,6 @@
 The workers hold the addresses. The pod behind most Services is on the control-plane host, where no fault reaches it.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import time

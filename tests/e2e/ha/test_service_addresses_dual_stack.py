@@ -1,7 +1,5 @@
 """A dual-stack Service with kube-proxy in nftables mode, on nodes that talk IPv4. A third host is the client."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A setting stops most etcd members, and so all three coordinators. Follow only what `kfctl doctor` names."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

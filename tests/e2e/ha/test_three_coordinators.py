@@ -1,7 +1,5 @@
 """By default, each control-plane host runs a coordinator and one is the leader. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -7,8 +7,6 @@ Environment:
     KUBEFORT_SEED: Seed for the random choices (default: today's date).
 """
 
-from __future__ import annotations
-
 import os
 import random
 import statistics

@@ -1,7 +1,5 @@
 """Adopt a kubeadm cluster that its owner has changed by hand, and lose none of the changes. The tests run in order."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -1,7 +1,5 @@
 """Adopt one kubeadm host whose kubelet has its own settings, then turn on Kubefort's defaults. Run in order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Stock kubeadm of the same version works with a Kubefort cluster: tokens and joining a worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab

@@ -1,7 +1,5 @@
 """Two hosts in a provider's subnet, whose switch lets them reach only the gateway. The tests run in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab

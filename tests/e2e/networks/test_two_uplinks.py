@@ -3,8 +3,6 @@
 eth0 is in rack 1, and eth1 in rack 2. The control-plane host runs BIRD 2, and the worker BIRD 3.
 """
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.hosts.status import BgpFailure
 

@@ -1,7 +1,5 @@
 """A default cluster whose worker has a narrow uplink (tests/data/hosts/uplink-mtu-1450.txt), and then a firewall."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab

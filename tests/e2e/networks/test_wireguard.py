@@ -1,7 +1,5 @@
 """Two hosts that advertise addresses on WireGuard, which allows each peer only its own. The tests run in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, debian

@@ -3,8 +3,6 @@
 The packaged `kfctl dashboard` runs on a worker with a viewer's credentials. Screenshots are saved in build/dashboard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """A real Prometheus, set up as in docs/tasks/monitoring.md, scrapes three coordinators while the leader loses power."""
 
-from __future__ import annotations
-
 import re
 import time
 from textwrap import dedent

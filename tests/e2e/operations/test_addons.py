@@ -1,7 +1,5 @@
 """Add-ons on a real cluster: a pod network at bootstrap, and a chart that is applied while the coordinator dies."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

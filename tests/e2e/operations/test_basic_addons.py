@@ -1,7 +1,5 @@
 """`kfctl init --basic-addons` on a real host that cannot reach the add-ons' sites."""
 
-from __future__ import annotations
-
 import json
 import re
 

@@ -1,7 +1,5 @@
 """A plan names the pod at which a drain will stop, and a dead webhook stops a reboot. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Revoke, readmit and forcibly reset real hosts. The tests run in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab

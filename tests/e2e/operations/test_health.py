@@ -1,7 +1,5 @@
 """`init`, `status` and `doctor` report a crash-looping CoreDNS and frozen processes. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

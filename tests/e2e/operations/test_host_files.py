@@ -1,7 +1,5 @@
 """`files`, `registries` and `proxy` on a real cluster, with a real registry that only the proxy can reach."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 The cluster has HAProxy and a host in each run mode. The tests share it and run in order.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

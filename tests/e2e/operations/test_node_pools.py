@@ -1,7 +1,5 @@
 """Node pools on a real cluster: a join with a pool's token, a change of the pool, and a move out of it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

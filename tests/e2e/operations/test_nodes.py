@@ -1,7 +1,5 @@
 """Remove, rejoin and replace nodes under load. The tests run in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

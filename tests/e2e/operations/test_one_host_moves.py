@@ -1,7 +1,5 @@
 """A cluster of one host follows its host to a new address, and to a new network. The tests run in order."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab

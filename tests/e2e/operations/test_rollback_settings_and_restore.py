@@ -1,7 +1,5 @@
 """A rollback and new settings under load, and a restore that keeps the surviving member's data. Run in order."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

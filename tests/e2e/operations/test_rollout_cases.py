@@ -3,8 +3,6 @@
 Each test cleans up after itself. The upgrade is last, because it changes the cluster's version.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -3,8 +3,6 @@
 The scheduler uses a different run mode on each host. The tests run in order.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 

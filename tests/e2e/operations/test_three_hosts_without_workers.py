@@ -1,7 +1,5 @@
 """Three control-plane hosts run the workloads too. Planned work fails no request to a Service. Run in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The output of `make packages` and `make repo`, with the real apt, dnf, rpm and QEMU. Needs an x86_64 machine."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

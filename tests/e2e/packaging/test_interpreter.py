@@ -1,7 +1,5 @@
 """The package's own Python, unpacked from the .deb and run on this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 The laptop is the machine that runs the tests. Its user lacks root, and has a new home and virtual environment.
 """
 
-from __future__ import annotations
-
 import json
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """`make release` in fresh clones of the last commit. Uncommitted changes are not tested."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The files come from a walk of the node's directories. To save time, each boot fo
 To find the kind that makes a group fail, set KINDS to a regular expression for the paths to damage.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

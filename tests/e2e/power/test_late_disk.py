@@ -1,7 +1,5 @@
 """A disk that is late at boot is waited for, and is never taken for a first start. Run each class in order."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Five hosts with emulated BMCs, three coordinators and unattended fencing. The tests run in order."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """One host loses power, and returns with damage to what containerd and Docker keep on disk. Run in order."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

@@ -1,7 +1,5 @@
 """Planned power loss on two hosts: `kfctl shutdown` with storage and from NUT, its deadline, `poweroff` and reboots."""
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

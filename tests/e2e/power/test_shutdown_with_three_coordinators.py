@@ -1,7 +1,5 @@
 """`kfctl shutdown` with three coordinators and a control plane in systemd units, with and without an etcd quorum."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, each

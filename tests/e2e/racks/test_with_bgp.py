@@ -1,7 +1,5 @@
 """A cluster in three racks announces its addresses to FRR routers. The tests run in order."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.hosts.status import BgpFailure
 from kubefort.model.network import tunnel

@@ -1,7 +1,5 @@
 """A cluster starts in one rack and grows into two more, without BGP or a virtual IP. The tests run in order."""
 
-from __future__ import annotations
-
 import pytest
 import yaml
 from kubefort.model.network import tunnel

@@ -1,7 +1,5 @@
 """Upgrades to bundles whose API server does not work, on a cluster with a single host. Run in order."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

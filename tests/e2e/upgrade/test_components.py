@@ -1,7 +1,5 @@
 """Upgrade kubelet, containerd, Kubernetes and etcd separately, under load, in every run mode. Run in order."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """An upgrade of Kubernetes plans, confirms and takes the step from etcd 3.4 to 3.5. Run in order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

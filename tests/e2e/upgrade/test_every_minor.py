@@ -1,7 +1,5 @@
 """Upgrade through every packaged minor version. A drain needs two hosts, so there are two."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, artifacts, bundle

@@ -1,7 +1,5 @@
 """Upgrade by a patch release and then by two minor versions, under load, in every run mode. Run in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

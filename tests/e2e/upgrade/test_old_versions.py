@@ -1,7 +1,5 @@
 """After three upgrades, no host has the files of an old version, and a rollback still works."""
 
-from __future__ import annotations
-
 import json
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Update and reboot one control-plane host, which runs the coordinator and kfctl, and one worker. Run in order."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A minor upgrade that also takes etcd from 3.4 to 3.5, under load, with one host in each run mode."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, bundle

@@ -1,7 +1,5 @@
 """Kubefort upgrades itself from its first release, and rolls back broken packages. The tests run in order."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

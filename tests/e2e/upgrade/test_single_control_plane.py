@@ -1,7 +1,5 @@
 """With one control-plane host, each operation interrupts the API but must still succeed. Run in order."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

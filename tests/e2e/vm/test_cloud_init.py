@@ -1,7 +1,5 @@
 """A virtual machine without Kubefort boots with a NoCloud volume while the coordinator is stopped, and joins."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab, artifacts, vm

@@ -1,7 +1,5 @@
 """A single-node cluster in a bare trixie virtual machine with ufw, on a bond and a VLAN. The tests run in order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -3,8 +3,6 @@
 The machine is a virtual machine. An emulated CPU is too slow for five hosts, so the demo has one.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

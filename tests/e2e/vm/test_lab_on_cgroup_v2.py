@@ -4,8 +4,6 @@ The machine is a virtual machine with systemd, cgroup v2, AppArmor, swap and eve
 plane that runs outside.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -4,8 +4,6 @@ The sites are a local copy. `kfctl init` gets one more flag, because the default
 To debug in a few minutes, run only the container: `pytest -s tests/e2e/vm/test_readme.py -k container`.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A rolling reboot of three control-plane hosts and two workers, one of them a virtual machine, fails no request."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import Lab

@@ -1,7 +1,5 @@
 """A bare trixie virtual machine with Debian's SELinux policy, as the worker of a control plane in a container."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

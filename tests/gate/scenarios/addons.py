@@ -1,7 +1,5 @@
 """The usual add-ons, by name and from their own sites. Only `make gate SOURCE=official` has this journey."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A cluster that kubeadm built, with the virtual IP still held by its owner's keepalived."""
 
-from __future__ import annotations
-
 from tests.support.cluster import dead_host, services
 from tests.support.cluster.operator import Operator
 

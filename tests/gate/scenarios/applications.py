@@ -1,7 +1,5 @@
 """Real applications lose no row and keep their primary, whatever happens to the hosts. See tests/bench/lived_in.py."""
 
-from __future__ import annotations
-
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import dead_host, lived_in
 from tests.support.cluster.lived_in import Outcome

@@ -1,7 +1,5 @@
 """A few points of the crash matrices in tests/e2e/faults. The digest of the product chooses them."""
 
-from __future__ import annotations
-
 import random
 import time
 

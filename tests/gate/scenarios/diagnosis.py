@@ -1,7 +1,5 @@
 """`status`, `doctor` and the support bundle tell the truth."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

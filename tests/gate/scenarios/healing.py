@@ -1,7 +1,5 @@
 """Faults from which a cluster recovers without a person."""
 
-from __future__ import annotations
-
 from tests.support.cluster import blackout, dead_host, drift
 from tests.support.cluster.drift import Case
 from tests.support.cluster.operator import Operator

@@ -1,7 +1,5 @@
 """Create a cluster, and add and remove hosts."""
 
-from __future__ import annotations
-
 from tests.support.cluster import services
 from tests.support.cluster.operator import ADMIN, Operator
 

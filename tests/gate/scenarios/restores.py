@@ -1,7 +1,5 @@
 """Bring a cluster back with `kfctl restore`."""
 
-from __future__ import annotations
-
 import json
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Upgrade and reboot the hosts in turn."""
 
-from __future__ import annotations
-
 import json
 
 from tests.lab import bundle

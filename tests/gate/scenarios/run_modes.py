@@ -1,7 +1,5 @@
 """Static pods, systemd units and Docker containers. Each control-plane host has one of these run modes."""
 
-from __future__ import annotations
-
 import json
 
 from tests.lab import Host

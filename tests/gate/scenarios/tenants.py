@@ -1,7 +1,5 @@
 """No workload stops or steers Kubefort. `make bench-tenant` has more attacks."""
 
-from __future__ import annotations
-
 from tests.support.cluster import tenant_cases as cases
 from tests.support.cluster.operator import Operator
 from tests.support.cluster.tenant_watch import watch

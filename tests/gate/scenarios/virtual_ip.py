@@ -1,7 +1,5 @@
 """The API's virtual IP moves when that helps, and only then."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """A worker with its own kernel: a bare Debian forky with cgroup v2, swap, AppArmor, firewalld and NetworkManager."""
 
-from __future__ import annotations
-
 from tests.support.cluster import first_hour, kernel
 from tests.support.cluster.operator import Operator
 

@@ -1,7 +1,5 @@
 """A short run of `make bench-busy`. It checks that every step works, not how long it takes."""
 
-from __future__ import annotations
-
 from tests.bench import busy
 
 

@@ -1,7 +1,5 @@
 """Rollouts by the real kfctl and coordinator, on the simulated cluster of `make bench-busy`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from unittest.mock import patch

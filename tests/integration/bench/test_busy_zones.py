@@ -1,7 +1,5 @@
 """Rollouts by the real kfctl and coordinator, on a simulated cluster whose kubelets have set two zones."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Rollouts by the real kfctl and coordinator, on the fixed clusters of `make bench-rollouts`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.bench.rollouts import cluster, report

@@ -1,7 +1,5 @@
 """The table "Rules for pods" of docs/tasks/rollouts.md, with the real kfctl and coordinator on a simulated cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable, Iterator

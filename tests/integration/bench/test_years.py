@@ -1,7 +1,5 @@
 """A short run of `make bench-years`, and faults that each of its measurements must notice."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Provide a coordinator that listens on loopback, with or without a bundle, and a real agent connected to it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator

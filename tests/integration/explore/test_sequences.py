@@ -1,7 +1,5 @@
 """A short, fixed run of `make explore`, each sequence that it has found, and proof that it can fail."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """A short run of `make fuzz` with a fixed seed, and proof that the fuzzer notices what it looks for."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

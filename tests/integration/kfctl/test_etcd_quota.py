@@ -1,7 +1,5 @@
 """`kfctl etcd defrag --quota` with a single coordinator. The hosts and their full etcd are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

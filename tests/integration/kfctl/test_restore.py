@@ -1,7 +1,5 @@
 """`kfctl restore` against a real coordinator and simulated hosts. Only systemd and the network are replaced."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """An upgrade from a laptop with a real coordinator. The hosts are simulated, and the download site is local."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import subprocess

@@ -1,7 +1,5 @@
 """Run the package's postinst in a mount namespace, with a systemctl that records its arguments."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

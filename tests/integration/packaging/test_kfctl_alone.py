@@ -1,7 +1,5 @@
 """The wheel in a new virtual environment, run by a user without root, on Linux and on a pretended macOS."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Run the package's removal scripts in a mount namespace, with /etc, /run and /var/lib replaced by a test's files."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

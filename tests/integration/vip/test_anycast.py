@@ -1,7 +1,5 @@
 """Test `vip.mode: bgp` with kubefort-vip, BIRD and an FRR router in network namespaces."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Test the Service addresses of BGP pools with real kubefort-vip, BIRD and FRR. DNAT rules stand in for kube-proxy."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

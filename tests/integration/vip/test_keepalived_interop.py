@@ -1,7 +1,5 @@
 """Test kubefort-vip in one group with Debian's keepalived, and against auth_hmac packets captured from 2.4.3."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import signal

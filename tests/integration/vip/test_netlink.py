@@ -1,7 +1,5 @@
 """The rtnetlink client of kubefort-vip, in a network namespace with the real kernel."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Test the coordinator's VIP operations against real kubefort-vip processes, configured as the agent does it."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

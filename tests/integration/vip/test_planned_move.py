@@ -1,7 +1,5 @@
 """Test planned moves under traffic, with new requests and with connections that were already open."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

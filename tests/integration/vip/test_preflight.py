@@ -1,7 +1,5 @@
 """Test the agent's preflight check of a virtual IP that the host does not hold yet, on a real network."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """Test kubefort-vip with the capabilities of its systemd unit, and with fewer."""
 
-from __future__ import annotations
-
 import configparser
 
 import pytest

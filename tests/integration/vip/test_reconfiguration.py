@@ -1,7 +1,5 @@
 """Change the address and the VRRP settings of a running group, in the steps that the coordinator takes."""
 
-from __future__ import annotations
-
 import json
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """Test Service addresses with real processes, packets and conntrack."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

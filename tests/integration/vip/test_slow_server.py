@@ -1,7 +1,5 @@
 """Test that a server which is only slow keeps its connections, and loses the address only to a better one."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import socket

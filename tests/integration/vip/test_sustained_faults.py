@@ -1,7 +1,5 @@
 """Test sustained faults. Each test prints the time with no holder and with two, which the protocol bounds."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

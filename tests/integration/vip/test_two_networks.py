@@ -1,7 +1,5 @@
 """A virtual IP in the hosts' second network, while VRRP runs in the first."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

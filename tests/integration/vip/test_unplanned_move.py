@@ -1,7 +1,5 @@
 """Test that clients which only wait for data, like a watch, are reset after an unplanned move."""
 
-from __future__ import annotations
-
 import contextlib
 import http.server
 import resource

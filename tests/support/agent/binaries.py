@@ -1,7 +1,5 @@
 """Provide fake binaries that record their arguments, such as systemctl and ctr."""
 
-from __future__ import annotations
-
 import json
 import stat
 import sys

@@ -1,7 +1,5 @@
 """Provide an in-memory CA and sample certificates for tests of the agent."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Run the real containerd of a Debian suite inside the root directory of a test host."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Disks for a host in a temporary directory. A mount swaps directories, and is listed in the host's mount table."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

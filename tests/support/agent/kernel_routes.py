@@ -1,7 +1,5 @@
 """A fake of the kernel's routing table. tests/integration/agent/core/test_pod_routes.py uses the real one."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping
 

@@ -1,7 +1,5 @@
 """Create fake entries in the /proc directory of a test host, complete enough for psutil."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

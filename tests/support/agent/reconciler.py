@@ -1,7 +1,5 @@
 """Provide a reconciler with a desired state that tests can change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace

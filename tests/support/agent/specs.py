@@ -1,7 +1,5 @@
 """Provide sample specs for the component tests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -8,8 +8,6 @@ with Fabric() as fabric:
     router.wait_next_hops("192.0.2.10/32", host)
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

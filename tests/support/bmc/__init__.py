@@ -6,8 +6,6 @@ with running_bmc(tmp_path / "w1", "ipmi", uuid) as bmc:     # or "redfish"
     bmc.stop(); bmc.start(another_uuid, MORTAL)
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -4,8 +4,6 @@ Stop the services first. This signs every certificate of one year again, with da
 and root's certificate on a coordinator last for ten years, so they stay. Arguments: the directories with the CA keys.
 """
 
-from __future__ import annotations
-
 import base64
 import datetime
 import json

@@ -1,7 +1,5 @@
 """Run a command on a lab host in the background."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import subprocess

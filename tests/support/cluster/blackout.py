@@ -1,7 +1,5 @@
 """Cut the power of all hosts at once, and check that the cluster recovers without intervention."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """Suspend the coordinator between any two phases of an upgrade until the test resumes it."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

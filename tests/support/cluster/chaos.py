@@ -1,7 +1,5 @@
 """Inject faults into hosts at random times during an operation."""
 
-from __future__ import annotations
-
 import json
 import random
 import threading

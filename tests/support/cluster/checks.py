@@ -1,7 +1,5 @@
 """Health checks for a lab cluster. A check that fails raises LabError and says what it was waiting for."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

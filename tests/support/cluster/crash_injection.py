@@ -1,7 +1,5 @@
 """Make a daemon on a lab host crash at each of its steps, and list the steps that it took."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

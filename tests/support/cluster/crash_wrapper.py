@@ -5,8 +5,6 @@ each resource that it applies. Each crash is recorded in /run/kubefort/crashes-D
 `crash_wrapper.py suspend kubefort-coordinator run` instead stops between any two upgrade phases until it gets SIGCONT.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

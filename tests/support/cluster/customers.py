@@ -3,8 +3,6 @@
 Each request opens a new connection, verifies the certificate, and is not retried. Times are seconds since the epoch.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

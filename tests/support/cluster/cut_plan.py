@@ -1,7 +1,5 @@
 """Plan the power cuts of the soak test. No I/O."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Mapping, Sequence

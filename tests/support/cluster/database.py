@@ -1,7 +1,5 @@
 """PostgreSQL on a local volume, and a client outside the cluster that remembers every committed row."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """Cut the power of one host, leave it off, and measure what applications see. Times are time.monotonic() values."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import statistics

@@ -1,7 +1,5 @@
 """Cause drift on a host, and measure how quickly the agent corrects and reports it."""
 
-from __future__ import annotations
-
 import json
 import time
 from dataclasses import dataclass

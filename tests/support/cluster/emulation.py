@@ -1,7 +1,5 @@
 """Settings with which a single control-plane host starts on an emulated CPU."""
 
-from __future__ import annotations
-
 # On an emulated CPU, a short lease expires while the control plane starts, and a long one delays a restarted
 # controller manager by its whole duration. A single control-plane host needs no leader election.
 NO_ELECTION = {"extraArgs": {"leader-elect": "false"}}

@@ -1,7 +1,5 @@
 """Change the address of a lab cluster's API under load."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

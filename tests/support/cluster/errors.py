@@ -1,7 +1,5 @@
 """Check the exit code and output of a kfctl command that must fail."""
 
-from __future__ import annotations
-
 import re
 
 from tests.lab import Host

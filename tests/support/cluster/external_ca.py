@@ -1,7 +1,5 @@
 """An external CA, implemented with openssl. Its keys never reach a host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.lab.shell import run

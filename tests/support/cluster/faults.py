@@ -1,7 +1,5 @@
 """Sudden faults on a host: a process gets SIGKILL, or the power fails."""
 
-from __future__ import annotations
-
 from tests.lab import Host
 from tests.support.cluster.run_modes import PROCESSES, running
 

@@ -1,7 +1,5 @@
 """Read the errors of `kfctl doctor` and `kfctl status`, and freeze processes to cause some."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 Only the images and the addresses differ. The lab has no images of the add-ons, so it leaves them out.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Checks for a host that had nothing prepared: no container runtime, no CNI plugins, and a firewall that is on."""
 
-from __future__ import annotations
-
 import socket
 
 import httpx

@@ -1,7 +1,5 @@
 """Fill a cluster's etcd up to its quota."""
 
-from __future__ import annotations
-
 import json
 
 from tests.lab import Host

@@ -1,7 +1,5 @@
 """Checks for a node with its own kernel: cgroup v2, AppArmor, swap, modules, and a pod that depends on them."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

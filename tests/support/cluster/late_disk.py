@@ -3,8 +3,6 @@
 The disk is a bind mount with a `nofail` entry in /etc/fstab. Its data is on the host's disk, so it loses power with it.
 """
 
-from __future__ import annotations
-
 from tests.lab import Host
 
 DISKS = "/var/disks"

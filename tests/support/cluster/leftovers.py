@@ -1,7 +1,5 @@
 """Capture a host's files, units, mounts, devices, routes, rules and containers, and compare two captures."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Take the stack through an upgrade, a rolling reboot or a loss of hosts, and measure what its customers see."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import math

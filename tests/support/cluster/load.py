@@ -4,8 +4,6 @@ Each write and read opens a new connection, so that an established connection ca
 request that gets 429 is retried; such retries are counted in `retries`.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.client

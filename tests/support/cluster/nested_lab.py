@@ -1,7 +1,5 @@
 """Run the lab's own code in a virtual machine, as on a newcomer's machine."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

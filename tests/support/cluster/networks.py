@@ -1,7 +1,5 @@
 """Checks for a cluster on a network whose hosts are not neighbors, so that pod traffic needs the tunnel."""
 
-from __future__ import annotations
-
 import json
 
 from kubefort.model.network import tunnel

@@ -1,7 +1,5 @@
 """Create a cluster as a new user does: on bare hosts that have internet access, and without a bundle."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.model.versions import DEFAULT

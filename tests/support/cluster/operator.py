@@ -1,7 +1,5 @@
 """Run the commands that an operator would to build a cluster: install packages, `kfctl init`, `kfctl join`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import platform

@@ -1,7 +1,5 @@
 """Another team that deploys, scales, breaks and deletes Deployments in its own namespace while a rollout runs."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import itertools

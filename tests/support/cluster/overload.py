@@ -3,8 +3,6 @@
 The clients run on the machine, outside the cluster. Times are time.monotonic() values.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Find what pods have left behind: addresses, sandboxes, mounts and dead pods."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """A lab cluster with BMCs and unattended fencing, and a one-replica StatefulSet that writes to a witness outside."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import socketserver

@@ -1,7 +1,5 @@
 """Probes that record when an endpoint answers. Each attempt opens a new connection, every 50 ms by default."""
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import ssl

@@ -1,7 +1,5 @@
 """A cluster of three control-plane hosts and two workers in the lab's racks, seen from the routers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """A real registry on this machine, which tests push images to and lab hosts pull from."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

@@ -1,7 +1,5 @@
 """Build packages of other Kubefort versions: the first release, and repackaged copies of dist/."""
 
-from __future__ import annotations
-
 import tempfile
 import zipfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Back up a lab cluster, and restore it or its coordinator on another host."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Re-run commands as an operator would after a power cut or an unreachable coordinator."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Reboot every host with `kfctl node reboot --all`, under load on the API and on a Service address."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Set and inspect the run modes of control-plane components, and measure their memory use."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterable

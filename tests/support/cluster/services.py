@@ -1,7 +1,5 @@
 """Services of type LoadBalancer in a lab cluster, seen from the machine, which is a client on the hosts' network."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import socket

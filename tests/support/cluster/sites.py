@@ -5,8 +5,6 @@ plugins and Helm are its packaged releases, whichever the path names. kubeadm on
 is a placeholder.
 """
 
-from __future__ import annotations
-
 import http.client
 import http.server
 import json

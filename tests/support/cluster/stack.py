@@ -4,8 +4,6 @@ It is what docs/tasks/first-application.md installs, and a shop with a database 
 workers run all of it, and pull the images from a registry.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Print progress while steps run, and a table of their durations at the end."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator

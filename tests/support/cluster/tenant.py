@@ -1,7 +1,5 @@
 """A user with the role `edit` in one namespace under Pod Security's `baseline`, and the images that the user brings."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """More attacks of a tenant, written without knowing the defenses. See `Attack` in tenant_watch.py."""
 
-from __future__ import annotations
-
 import ipaddress
 import secrets
 import uuid

@@ -1,7 +1,5 @@
 """The attacks of a tenant that were known before promise 11 was kept. See `Attack` in tenant_watch.py."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 import time

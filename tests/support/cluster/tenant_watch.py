@@ -1,7 +1,5 @@
 """Run a tenant's attacks together, and watch whether Kubefort goes on working. Requires `services.publish`."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import secrets

@@ -1,7 +1,5 @@
 """Join a host with the user data of `kfctl token create -o cloud-init`, and check what cloud-init did."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

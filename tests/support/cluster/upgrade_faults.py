@@ -1,7 +1,5 @@
 """Inject faults between the phases of an upgrade, on a cluster whose only coordinator is on the first host."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The environment variable STEP selects a "minor" (default) or a "patch" upgrade.
 """
 
-from __future__ import annotations
-
 import os
 
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR, PREVIOUS_PATCH

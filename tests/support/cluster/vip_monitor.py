@@ -1,7 +1,5 @@
 """Check 20 times per second which hosts hold the virtual IP and whether they should, also across power cuts."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

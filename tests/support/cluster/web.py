@@ -1,7 +1,5 @@
 """A sample workload whose availability is monitored: a Deployment with a PodDisruptionBudget."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A Deployment that rolls to newly pushed images, pod churn, and a check that every pod runs after a power cut."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """A coordinator without hosts, whose add-ons go to a real API server through a real helm."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

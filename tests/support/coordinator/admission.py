@@ -1,7 +1,5 @@
 """Give a simulated cluster the admission control and the server-side apply of a real API server."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Configure a real agent that manages no resources and runs no preflight checks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from kubefort.model.hosts.spec import NodeSpec

@@ -1,7 +1,5 @@
 """Kill a coordinator at each of its journal writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

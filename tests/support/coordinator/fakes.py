@@ -1,7 +1,5 @@
 """A fake etcd and a fake API server that record the coordinator's requests."""
 
-from __future__ import annotations
-
 import builtins
 import copy
 import hashlib

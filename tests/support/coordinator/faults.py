@@ -1,7 +1,5 @@
 """Make simulated hosts report components that keep exiting, and artifacts that do not work."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

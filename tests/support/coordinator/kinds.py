@@ -1,7 +1,5 @@
 """The kinds of operation and the planners of a coordinator with all features."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.operations.registry import operation_types, planners
 from kubefort_coordinator.features.registry import FEATURES
 

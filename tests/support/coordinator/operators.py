@@ -1,7 +1,5 @@
 """Operators with a role, for tests against a real coordinator."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc.aio

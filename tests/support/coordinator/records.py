@@ -1,7 +1,5 @@
 """Store a bootstrapped cluster and its nodes in a coordinator without running an operation."""
 
-from __future__ import annotations
-
 from kubefort.model import document
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import Cluster

@@ -1,7 +1,5 @@
 """Back up a running coordinator, lose it, and restore it."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

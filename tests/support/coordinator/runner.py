@@ -1,7 +1,5 @@
 """Run operations whose phases return the outcomes that a test chooses."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Run a coordinator with a bundle, and join hosts to it, for tests of operations."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass

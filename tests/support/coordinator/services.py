@@ -1,7 +1,5 @@
 """A coordinator with a pool of Service addresses, and hosts whose reports the test makes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Simulate three control-plane hosts and their etcd members for a coordinator without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Bootstrap a five-host cluster, upgrade it, and list the steps that each host received."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path

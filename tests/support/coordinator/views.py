@@ -1,7 +1,5 @@
 """Build the views of core.rules. Nodes have names of one letter, so that "aab" places three pods."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A coordinator on loopback with real TLS, and simulated agents that connect to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

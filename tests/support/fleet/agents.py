@@ -4,8 +4,6 @@ Each host has one resource, a kubelet that takes a moment to restart with anothe
 records that it did. Its facts, certificates and probe results are made up, in the sizes that a real host reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

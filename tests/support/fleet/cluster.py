@@ -1,7 +1,5 @@
 """Fill a coordinator with any number of joined hosts. etcd and the API server are fakes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

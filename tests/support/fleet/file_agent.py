@@ -3,8 +3,6 @@
 python -m tests.support.fleet.file_agent DIRECTORY HOST COORDINATOR_ADDRESS
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The coordinator of a simulated fleet in a network namespace, for hosts that have namespaces of their own."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

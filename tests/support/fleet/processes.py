@@ -4,8 +4,6 @@ python -m tests.support.fleet.processes coordinator DIRECTORY
 python -m tests.support.fleet.processes hosts DIRECTORY ROOTS FIRST END
 """
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 import dataclasses

@@ -3,8 +3,6 @@
 The caller must be in a network namespace of its own: see `enter_namespace`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import json

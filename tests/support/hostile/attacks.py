@@ -6,8 +6,6 @@ line starts the worker's sessions. At the end of the input, it prints the counts
 An attack counts once it was sent over an established connection. `accepted` counts forbidden calls that succeeded.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """A gRPC client that writes HTTP/2 frames itself (RFC 9113), so that it can do what a real client would refuse to."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -1,7 +1,5 @@
 """Run the attacker in a process of its own, so that it does not delay the measurements."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Run kfctl in tests, list its commands, and fake the binaries that it calls."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

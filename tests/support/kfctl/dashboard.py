@@ -1,7 +1,5 @@
 """A fake coordinator with a fleet of any size, and a headless Chromium, for the tests of `kfctl dashboard`."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import time

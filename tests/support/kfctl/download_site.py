@@ -1,7 +1,5 @@
 """A download site and registry on loopback, with a minimal release of Kubernetes."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib

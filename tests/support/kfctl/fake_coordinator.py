@@ -1,7 +1,5 @@
 """A fake coordinator with scripted responses. It serves real TLS on loopback, in a thread with its own event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import ipaddress

@@ -1,7 +1,5 @@
 """Check and read the fixes of findings."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Sequence

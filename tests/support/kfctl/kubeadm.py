@@ -1,7 +1,5 @@
 """Build the configuration that `kfctl adopt` reads from a kubeadm cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import yaml

@@ -10,8 +10,6 @@ With "darwin", Python looks like that of an Apple silicon Mac. That shows whethe
 Linux has, but not how macOS behaves.
 """
 
-from __future__ import annotations
-
 import errno
 import importlib
 import json

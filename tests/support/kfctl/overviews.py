@@ -1,7 +1,5 @@
 """Build the cluster overviews that the fake coordinator returns."""
 
-from __future__ import annotations
-
 import msgspec
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.reports.overview import HostOverview, Overview

@@ -1,7 +1,5 @@
 """Build what `kubefort-coordinator prepare-restore` returns."""
 
-from __future__ import annotations
-
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.restore import RestorePlan, RestoreRequest

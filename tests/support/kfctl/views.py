@@ -1,7 +1,5 @@
 """Build what the hosts answer while no coordinator leads. A host's address is its name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kfctl.actions.recovery.cluster_view import ClusterView

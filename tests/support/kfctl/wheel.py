@@ -1,7 +1,5 @@
 """Build kfctl's wheel, and install it as a user would."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

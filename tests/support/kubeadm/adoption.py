@@ -1,7 +1,5 @@
 """Adopt a cluster that real kubeadm built behind keepalived, under load."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import yaml

@@ -1,7 +1,5 @@
 """Parts of kubeadm's ClusterConfiguration that operators use, from tests/data/kubeadm."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Build a cluster with kubeadm for comparison, on the same hosts and with the same kind of pod network."""
 
-from __future__ import annotations
-
 import secrets
 from dataclasses import dataclass
 

@@ -3,8 +3,6 @@
 The local machine's binary is copied with its libraries, so lab hosts do not need the package.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Put binaries and images on hosts before a measurement starts."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

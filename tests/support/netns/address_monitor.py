@@ -1,7 +1,5 @@
 """Record which host holds the virtual IP and when, from the kernel's address events."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 Prints the rate in packets per second. Uses sendmmsg(2), because one system call per packet would limit the rate.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import random

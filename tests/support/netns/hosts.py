@@ -1,7 +1,5 @@
 """Run kubefort-vip or keepalived in network namespaces on one bridge. Requires root, and cleans up on close."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

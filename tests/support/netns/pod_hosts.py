@@ -1,7 +1,5 @@
 """Hosts with one pod each, on subnets behind a router, whose pod network is set up by the agent's own resources."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Relay VRRP packets between two hosts with delay, reordering and duplicates."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Nodes with Service addresses in network namespaces. DNAT rules and one backend stand in for kube-proxy and pods."""
 
-from __future__ import annotations
-
 import ipaddress
 import json
 import os

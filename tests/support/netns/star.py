@@ -1,7 +1,5 @@
 """One hub and many hosts in network namespaces on a bridge. Requires root; the machine's own network is not touched."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

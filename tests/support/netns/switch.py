@@ -1,7 +1,5 @@
 """Capture advertisements and cut links from within this process, without the delay of starting a command."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -1,7 +1,5 @@
 """Send 200 requests per second through the virtual IP, and keep 21 connections open: 20 watches and one session."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

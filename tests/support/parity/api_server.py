@@ -1,7 +1,5 @@
 """Run a real kube-apiserver and etcd on loopback, to test Kubefort's objects against the API."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compare documents semantically, ignoring order, formatting and zero values."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The deliberate differences from kubeadm, as (subject, path) → reason. Everything else must be identical."""
 
-from __future__ import annotations
-
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 
 from tests.lab.artifacts import minor

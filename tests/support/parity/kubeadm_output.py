@@ -1,7 +1,5 @@
 """Run the real kubeadm to get its files in a separate root directory, and its objects from a dry run."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from dataclasses import dataclass

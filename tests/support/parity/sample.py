@@ -1,7 +1,5 @@
 """The sample cluster that both kubeadm and Kubefort create."""
 
-from __future__ import annotations
-
 from kubefort.model.hosts.spec import Artifact, Node
 from kubefort.model.settings.cluster import Cluster
 

@@ -1,7 +1,5 @@
 """Real etcd binaries for integration tests, from Debian's packages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.lab import debian

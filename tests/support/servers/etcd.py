@@ -1,7 +1,5 @@
 """Real etcd members on loopback."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient

@@ -1,7 +1,5 @@
 """Fake API servers for load balancer tests. They serve TLS and /readyz, and respond with their own address."""
 
-from __future__ import annotations
-
 import http.client
 import http.server
 import ssl

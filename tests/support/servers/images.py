@@ -1,7 +1,5 @@
 """A tiny image for two architectures, and a check of the archive that kfctl makes of it."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import json

@@ -1,7 +1,5 @@
 """Fill mirrors for `kfctl bundle create`: push images to a registry, and lay out releases like the official sites."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -1,7 +1,5 @@
 """A real OpenID Connect provider on loopback: Glewlwyd, from Debian's packages."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import ssl

@@ -1,7 +1,5 @@
 """Run real servers on loopback for the duration of a test."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The real Prometheus and promtool, from Debian's packages, and the monitoring files that Kubefort ships."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An HTTP proxy that requires credentials and connects every CONNECT request to one local port."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.server

@@ -1,7 +1,5 @@
 """Servers on loopback for download tests: Debian's docker-registry, and HTTP servers that record their requests."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import http.server

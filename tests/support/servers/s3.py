@@ -1,7 +1,5 @@
 """Run an S3 server (moto) on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 

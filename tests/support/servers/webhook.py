@@ -1,7 +1,5 @@
 """An admission webhook on loopback."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import ssl

@@ -1,7 +1,5 @@
 """Build VRRP state machines in a given state."""
 
-from __future__ import annotations
-
 import msgspec
 from kubefort_agent.vip.machine import Action, RouterSettings, State, StateMachine
 

@@ -1,7 +1,5 @@
 """Example status documents of kubefort-vip, for tests of the code that reads them."""
 
-from __future__ import annotations
-
 import msgspec
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network.vip import HealthStatus, VipStatus

@@ -1,7 +1,5 @@
 """Provide a host rooted in a temporary directory, and fake binaries that record their arguments."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

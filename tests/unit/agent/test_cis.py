@@ -1,7 +1,5 @@
 """Evaluate the checks in docs/reference/cis.md on what the agent renders."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The agent's own files after damage: none may stop the agent, and none may replace an intact key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The resources of a host at each step of an upgrade."""
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 import msgspec

@@ -1,7 +1,5 @@
 """What a pod can put into mount tables, layers and logs is no fault of the host (promise 11)."""
 
-from __future__ import annotations
-
 import gzip
 import os
 from compression import zstd

@@ -1,7 +1,5 @@
 """Provide a coordinator with simulated hosts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

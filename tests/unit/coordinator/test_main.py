@@ -1,7 +1,5 @@
 """Test that `kubefort-coordinator setup` creates the CA once and signs operator certificates."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

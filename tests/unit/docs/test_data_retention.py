@@ -1,7 +1,5 @@
 """The page on data retention gives a bound for every kind of record that the coordinator stores."""
 
-from __future__ import annotations
-
 import re
 
 from kubefort_coordinator.core.state import audit

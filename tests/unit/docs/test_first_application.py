@@ -1,7 +1,5 @@
 """The lived-in journey runs docs/tasks/first-application.md itself. Nothing on the page may escape it."""
 
-from __future__ import annotations
-
 import re
 
 from kubefort.pki.identity import SERVER_NAME

@@ -1,7 +1,5 @@
 """The tables of results, from the JSON that the benchmarks themselves print for made-up measurements."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The commands, settings, ports and paths in the documentation exist in the code."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

@@ -1,7 +1,5 @@
 """Every promise in docs/testing.md names tests that exist."""
 
-from __future__ import annotations
-
 import re
 
 from tests.gate.__main__ import SCENARIOS

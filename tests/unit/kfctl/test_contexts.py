@@ -1,7 +1,5 @@
 """kfctl chooses one of several clusters by name, says which one it changes, and keeps this host's state out of it."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """On a host whose own state is missing, kfctl names the mount without a coordinator and sets nothing up."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

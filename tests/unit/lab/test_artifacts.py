@@ -1,7 +1,5 @@
 """Choose a source of binaries and verify downloads, against a local web server with the official sites' layout."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import http.server

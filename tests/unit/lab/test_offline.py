@@ -1,7 +1,5 @@
 """Test the parts of the lab that need no Docker, mounts or root."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """Behind a proxy, downloads use it and nothing else does."""
 
-from __future__ import annotations
-
 import os
 import urllib.request
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The content and the metadata of kfctl's wheel."""
 
-from __future__ import annotations
-
 import ast
 import email
 import importlib.metadata

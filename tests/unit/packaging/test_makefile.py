@@ -1,7 +1,5 @@
 """Test targets install the tools that a minimal Debian lacks before they run pytest, and the demo announces its own."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 

@@ -1,7 +1,5 @@
 """The manual page and Markdown reference of a click application, and the files that are generated from kfctl."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What a message or a step names is in the package, and every pinned download says where it was confirmed."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

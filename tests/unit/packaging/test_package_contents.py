@@ -1,7 +1,5 @@
 """The package configurations, systemd units and maintainer scripts."""
 
-from __future__ import annotations
-
 import configparser
 import re
 import subprocess

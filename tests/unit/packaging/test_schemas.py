@@ -1,7 +1,5 @@
 """Every wire and stored document has a schema, and the compatibility check tells safe changes from breaking ones."""
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 from collections.abc import Iterator

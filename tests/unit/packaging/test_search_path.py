@@ -1,7 +1,5 @@
 """The package's binaries find their own and the system's binaries, whatever PATH their caller has."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`kubefort.__version__` is the version. The files that must repeat it agree with it."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

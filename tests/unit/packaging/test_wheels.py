@@ -1,7 +1,5 @@
 """Selecting the entries of a wheel to unpack."""
 
-from __future__ import annotations
-
 import zipfile
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Findings about BGP, and how `status`, `vip status`, the dashboard and the metrics show the same reports."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

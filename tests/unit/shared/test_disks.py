@@ -1,7 +1,5 @@
 """Data is recognized by its content, wherever it is. A disk that is not there is never taken for a first start."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

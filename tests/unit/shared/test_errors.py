@@ -1,7 +1,5 @@
 """No message shows an exception as Python would, and none ends where its cause should be."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import errno

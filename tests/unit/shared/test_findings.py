@@ -1,7 +1,5 @@
 """A finding is declared once. The declaration gives it its fixes, whichever side reports it, and doctor hides none."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

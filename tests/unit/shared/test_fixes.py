@@ -1,7 +1,5 @@
 """The fixes of findings are data that can be run. The tests of the diagnosis check their own findings too."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

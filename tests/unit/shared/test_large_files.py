@@ -1,7 +1,5 @@
 """Large files reach the disk in steps, so that etcd's own syncs do not wait for a whole file."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """What the supervisor does about a watcher that raises or is late."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

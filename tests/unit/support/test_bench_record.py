@@ -1,7 +1,5 @@
 """The record of the headline benchmarks, with real git and Python processes in a small repository."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Determine where a coordinator is suspended from its last journal entry."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster.breakpoints import before_next

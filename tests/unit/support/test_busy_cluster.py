@@ -1,7 +1,5 @@
 """The simulated Kubernetes of `make bench-busy` behaves like the real one, and its judge can fail."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """`make demo` and `make test` name everything that a machine lacks, before they change it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from dataclasses import dataclass, replace

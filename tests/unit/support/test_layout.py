@@ -1,7 +1,5 @@
 """Enforce the layout of the tests directory, which CONTRIBUTING.md describes."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

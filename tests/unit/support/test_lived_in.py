@@ -1,7 +1,5 @@
 """The judge of the lived-in cluster notices a demotion, and excuses only a primary whose own node was drained."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.bench.lived_in import NO_FAILSAFE, summary

@@ -1,7 +1,5 @@
 """`make gate SOURCE=official`: its requirements, its versions and its record. Local servers stand in for the sites."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

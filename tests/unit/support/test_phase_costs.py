@@ -1,7 +1,5 @@
 """The CPU seconds that the benchmarks attribute to each phase."""
 
-from __future__ import annotations
-
 from tests.bench.phases import CpuLog
 
 

@@ -1,7 +1,5 @@
 """The records of the extended suite and of the gate, with real git and pytest processes in a small repository."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

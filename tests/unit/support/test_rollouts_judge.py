@@ -1,7 +1,5 @@
 """The judge of `make bench-rollouts` finds each kind of offence in a hand-made history, and excuses what it should."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

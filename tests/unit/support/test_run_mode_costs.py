@@ -1,7 +1,5 @@
 """Compute a component's memory use from a process list, and pick random run modes."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The soak test's plan, and that each of its counts can fail."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 import json

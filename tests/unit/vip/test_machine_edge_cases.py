@@ -1,7 +1,5 @@
 """Edge cases of the VRRP state machine: the events that it ignores, and its exact timeouts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """When a server counts as slow, and when the address leaves its host."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.network.vip import VipHealth
 from kubefort_agent.vip.health import ETCD_LAG_S, FailureCause, HealthCheckResult, HealthState, interpret_response

@@ -1,7 +1,5 @@
 """Only one backup takes the address, and no later than RFC 9568 says."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -3,8 +3,6 @@
 The simulation uses only the state machine: it delivers advertisements and checks which routers are masters.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Descriptions of the components that run on a host. Each module's `component` function builds one as data."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """The component description shared by the load balancers, which reload a configuration file on a signal."""
 
-from __future__ import annotations
-
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import BALANCER_IMAGES, BALANCERS
 from kubefort.kubeadm.ports import BALANCER_STATUS_PORT

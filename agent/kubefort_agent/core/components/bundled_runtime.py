@@ -1,7 +1,5 @@
 """Choose which parts of the container runtime come from the bundle, and return the resources that install them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import fields, replace
 

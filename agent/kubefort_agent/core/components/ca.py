@@ -4,8 +4,6 @@ kubeadm (cmd/kubeadm/app/phases/controlplane/volumes.go) mounts each directory o
 exist depends on the distribution.
 """
 
-from __future__ import annotations
-
 from kubefort_agent.core.components.component import Context, Mount
 
 _COMMON = (("ca-certs", "/etc/ssl/certs"),)

@@ -1,7 +1,5 @@
 """The description of a component: everything that a run mode needs to run it, independent of the run mode."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A coordinator replica on a control-plane host. It connects to etcd with the API server's client certificate."""
 
-from __future__ import annotations
-
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT
 from kubefort.model.document import encode

@@ -1,7 +1,5 @@
 """The directories whose disks a host waits for, and the services that wait. See kubefort.disks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """etcd, one member per control-plane host (cmd/kubeadm/app/phases/etcd/local.go)."""
 
-from __future__ import annotations
-
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import CLIENT_PORT, PEER_PORT, default_flags, health_listener

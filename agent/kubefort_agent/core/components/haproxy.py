@@ -1,7 +1,5 @@
 """haproxy as the load balancer of the API servers: it checks /readyz on each and passes TCP connections through."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Add the flags, mounts and files of kubefort.kubeadm.hardening to a component."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path

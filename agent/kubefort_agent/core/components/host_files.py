@@ -4,8 +4,6 @@ The coordinator requests the restarts that a change of these settings needs (see
 kubefort.model.settings.cluster.Setting).
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The kernel modules and parameters that every node needs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kubefort.model.hosts.spec import NodeSpec

@@ -1,7 +1,5 @@
 """kube-apiserver (cmd/kubeadm/app/phases/controlplane/manifests.go, getAPIServerCommand)."""
 
-from __future__ import annotations
-
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.kubeadm.flags import API_SERVER_SHUTDOWN, default_flags
 from kubefort.kubeadm.names import REQUESTS

@@ -1,7 +1,5 @@
 """kube-controller-manager (cmd/kubeadm/app/phases/controlplane/manifests.go, getControllerManagerCommand)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.kubeadm.flags import KUBECONFIGS, default_flags, health_listener

@@ -1,7 +1,5 @@
 """kube-proxy run by the host instead of as kubeadm's DaemonSet (cmd/kubeadm/app/phases/addons/proxy)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

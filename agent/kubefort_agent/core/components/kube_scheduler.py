@@ -1,7 +1,5 @@
 """kube-scheduler (cmd/kubeadm/app/phases/controlplane/manifests.go, getSchedulerCommand)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.kubeadm.flags import KUBECONFIGS, default_flags, health_listener

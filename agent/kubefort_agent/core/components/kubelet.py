@@ -3,8 +3,6 @@
 kubelet always runs as a systemd service, because it starts the static pods.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

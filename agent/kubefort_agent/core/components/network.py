@@ -1,7 +1,5 @@
 """The routes and kubefort-vip. They depend on no other resource, so no other failure holds them back."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kubefort.model.hosts.spec import NodeSpec

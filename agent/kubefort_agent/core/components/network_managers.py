@@ -1,7 +1,5 @@
 """Keep NetworkManager and systemd-networkd away from the devices and routes of the pod network."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

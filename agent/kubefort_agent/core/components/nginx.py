@@ -1,7 +1,5 @@
 """nginx as the load balancer of the API servers: it passes TCP connections through and skips failing servers."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

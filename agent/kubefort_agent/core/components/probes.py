@@ -1,7 +1,5 @@
 """The health probes of a host's components."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

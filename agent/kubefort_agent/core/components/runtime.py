@@ -1,7 +1,5 @@
 """The container runtime and the pod network of one host: the configurations of containerd, crictl and CNI."""
 
-from __future__ import annotations
-
 from kubefort.kubeadm.kubelet import chosen
 
 from kubefort_agent.core.components.component import Context

@@ -4,8 +4,6 @@ The unit is a dead man's switch: it installs the new version and rolls back afte
 unit before the timeout if the coordinator confirms that the host is healthy.
 """
 
-from __future__ import annotations
-
 from kubefort.model.hosts.spec import SelfUpgradeSpec
 from kubefort.system import paths
 

@@ -1,7 +1,5 @@
 """Derive the resources that try new artifacts, each in the run mode that will use it. The functions do no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -5,8 +5,6 @@ that start within the same second wait 7 s for each peer and compare nothing. A 
 closed or serving continues at once (etcd 3.6 logs "failed hash kv request").
 """
 
-from __future__ import annotations
-
 from kubefort.model.hosts.spec import NodeSpec
 
 from kubefort_agent.core.resources.base import Resource

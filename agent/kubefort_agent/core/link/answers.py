@@ -1,7 +1,5 @@
 """Answer the requests that the coordinator makes in the course of an upgrade or a restore."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from kubefort.kubeadm.flags import CLIENT_PORT

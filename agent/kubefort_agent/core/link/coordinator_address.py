@@ -1,7 +1,5 @@
 """Read the coordinator's address from /etc/kubefort/agent.yaml, and find and save it again after it has changed."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The client that fetches secrets, signed certificates and artifacts from the coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

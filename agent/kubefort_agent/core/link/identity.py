@@ -3,8 +3,6 @@
 The checks use only the standard library, because they run for the agent's whole lifetime.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime

@@ -1,7 +1,5 @@
 """Read from the API server with the kubelet's identity, which may read its own Node and pods."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """When the link pings, reports and reconnects. The coordinator slows down the workers of a large fleet."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import time

@@ -1,7 +1,5 @@
 """The stream to the coordinator: it sends status and events, receives specs and requests, and always reconnects."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The state of the stream to the coordinator, which the link writes and other parts of the agent read."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """One reconcile pass: remove unwanted resources, then diff, apply and verify the wanted ones in order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Drift watcher: kernel notifications show which resources may have changed, and the next pass checks those."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

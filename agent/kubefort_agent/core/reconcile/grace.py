@@ -1,7 +1,5 @@
 """Decide whether a probe that got no answer in time shows a fault, or only a busy host (docs/concepts/health.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The ledger: what the agent created on this host and how to undo it, recorded before it is created."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Hold back the reconciler, and the units that ask, while the disk of a directory is missing. See kubefort.disks."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

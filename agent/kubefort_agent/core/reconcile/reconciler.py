@@ -4,8 +4,6 @@ One attempt to make the host match its spec is a *pass*. `Reconciler.run` decide
 one and reports its outcome, and `_run_pass` chooses its work by the spec's stage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

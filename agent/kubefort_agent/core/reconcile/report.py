@@ -1,7 +1,5 @@
 """What the agent reports to the coordinator: the latest status, and events in order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import platform

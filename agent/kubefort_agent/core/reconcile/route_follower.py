@@ -1,7 +1,5 @@
 """Apply updates of the route table as they arrive: a join must not wait for a slow pass on another host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kubefort.errors import KubefortError

@@ -1,7 +1,5 @@
 """The reconciler's state on disk: the last NodeSpec that it received."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from pathlib import Path

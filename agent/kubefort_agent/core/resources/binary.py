@@ -1,7 +1,5 @@
 """A binary from a bundle."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

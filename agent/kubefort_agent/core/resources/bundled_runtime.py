@@ -1,7 +1,5 @@
 """The resources that only a runtime from the bundle needs: containerd's unit and data, and the CNI plugins."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """A certificate and its key. The key is generated on this host, and the coordinator signs the CSR."""
 
-from __future__ import annotations
-
 import stat
 import time
 from dataclasses import dataclass

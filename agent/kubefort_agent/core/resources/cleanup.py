@@ -1,7 +1,5 @@
 """Remove what a cluster leaves on a host: processes, mounts, directories, network devices and firewall chains."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A container that Docker runs and restarts."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from dataclasses import dataclass

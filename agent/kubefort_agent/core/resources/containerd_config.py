@@ -1,7 +1,5 @@
 """Kubefort's keys in the configuration files of containerd and crictl, which belong to the host's owner."""
 
-from __future__ import annotations
-
 import shutil
 from dataclasses import dataclass, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Remove the directories that the bundle's containerd created."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Add the keys that Kubernetes needs to the owner's containerd configuration. The functions do no I/O."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

@@ -1,7 +1,5 @@
 """Compare containerd's configuration on a host with what the host needs, and let containerd check the result."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The resources of a coordinator replica: its systemd unit and the bundles."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from pathlib import Path

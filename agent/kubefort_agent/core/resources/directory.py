@@ -1,7 +1,5 @@
 """A directory."""
 
-from __future__ import annotations
-
 import stat
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A container image from a bundle, in Docker's image store."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The data of this host's etcd member."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """The first data of a member that founds an etcd cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

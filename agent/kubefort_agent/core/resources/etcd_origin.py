@@ -1,7 +1,5 @@
 """Track which etcd membership the data on this host belongs to."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

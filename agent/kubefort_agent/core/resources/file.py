@@ -1,7 +1,5 @@
 """A file with a given content and mode."""
 
-from __future__ import annotations
-
 import difflib
 import os
 import stat

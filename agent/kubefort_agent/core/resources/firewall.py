@@ -1,7 +1,5 @@
 """The cluster's ports and pod traffic in firewalld and ufw."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

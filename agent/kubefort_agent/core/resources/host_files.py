@@ -1,7 +1,5 @@
 """Files that hold what the operator provides. Their content is never shown, because it can include passwords."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A container image from a bundle, in containerd."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """A resource that is still in use, but no longer managed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kubefort_agent.core.resources.base import Resource

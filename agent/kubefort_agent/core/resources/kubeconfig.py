@@ -1,7 +1,5 @@
 """A kubeconfig with its own client certificate."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The kubeconfig that kubectl uses on a control-plane host."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

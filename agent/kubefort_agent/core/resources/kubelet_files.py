@@ -1,7 +1,5 @@
 """The kubelet's checkpoints of a CPU or memory manager policy that has been changed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass

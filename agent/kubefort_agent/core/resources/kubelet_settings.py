@@ -1,7 +1,5 @@
 """The operator's kubelet settings in the running kubelet."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The SELinux label of a file or directory."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The unit that raises the kernel limits early in each boot."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

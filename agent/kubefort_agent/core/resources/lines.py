@@ -1,7 +1,5 @@
 """Configuration files that several resources share, with one line for each resource."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.system.files import text_or_empty

@@ -1,7 +1,5 @@
 """A symbolic link."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A configuration file that a running process reloads on a signal, without dropping connections."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

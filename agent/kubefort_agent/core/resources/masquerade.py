@@ -1,7 +1,5 @@
 """Source NAT and forwarding for traffic that leaves the pod network."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """A kernel module."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Old etcd data. The agent renames `member`; only the operator deletes it (docs/concepts/data-retention.md)."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

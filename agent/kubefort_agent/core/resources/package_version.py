@@ -1,7 +1,5 @@
 """A distribution package at a specific version."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kubefort.model.hosts.reasons import PACKAGE_INSTALL_FAILED

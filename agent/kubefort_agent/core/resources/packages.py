@@ -1,7 +1,5 @@
 """Kubefort's own packages, staged for a self-upgrade, and the result of installing them."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

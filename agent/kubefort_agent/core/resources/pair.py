@@ -1,7 +1,5 @@
 """Cache a certificate and its key in one file, so that a later interrupted write cannot lose the pair."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Make the old peer URLs of etcd members lead to their new addresses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kubefort.kubeadm.flags import PEER_PORT

@@ -1,7 +1,5 @@
 """Links to the host's CNI plugins in the directory that pod networks install their own plugins into."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Repair the bridge and the host port rules of running pods. The CNI plugins set them up only when a pod starts."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import json

@@ -4,8 +4,6 @@ A pod tells its TCP peers the segment size that its own MTU allows. If the host'
 no ICMP keeps sending packets that never arrive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

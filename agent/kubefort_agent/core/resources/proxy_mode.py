@@ -1,7 +1,5 @@
 """Remove the rules of kube-proxy's previous mode."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

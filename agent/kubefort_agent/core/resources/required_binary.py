@@ -1,7 +1,5 @@
 """A binary that a distribution package provides."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The resolv.conf that the kubelet gives to CoreDNS and to other pods that do not use cluster DNS."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass, replace
 from pathlib import Path

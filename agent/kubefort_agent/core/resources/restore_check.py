@@ -1,7 +1,5 @@
 """A test of an etcd restore, before anything is stopped for the real one."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Addresses and destinations of type bytes are in the kernel's format. A destinati
 byte with the prefix length.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

@@ -5,8 +5,6 @@ the kernel is asked for its route from the advertise address, and a probe looks 
 (kubefort_agent.system.network.neighbors).
 """
 
-from __future__ import annotations
-
 import functools
 import socket
 from collections.abc import Callable, Collection, Sequence

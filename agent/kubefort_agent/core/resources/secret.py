@@ -1,7 +1,5 @@
 """A cluster secret that is cached on this host and fetched again only after it is replaced."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """The time for which the kubelet may delay a shutdown, to stop its pods."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

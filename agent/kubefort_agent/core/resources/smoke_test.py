@@ -1,7 +1,5 @@
 """A smoke test: execute a new binary or image once, before anything depends on it."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple

@@ -1,7 +1,5 @@
 """An encrypted etcd snapshot, stored on this host in case the coordinator loses its copy."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

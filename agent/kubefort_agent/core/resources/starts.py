@@ -3,8 +3,6 @@
 Most records hold the digest of the configuration that a unit or a static pod last started with.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A static pod: a manifest in kubelet's manifest directory."""
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path

@@ -7,8 +7,6 @@ etcd or the API server, kubelet then never reaches an API server. Seen with v1.3
 The functions identify a pod's process by its `name` and, unless that is empty, by one `argument` of its command line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Stop processes that must not run during a change."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 

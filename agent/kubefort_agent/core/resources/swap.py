@@ -1,7 +1,5 @@
 """Keep swap disabled."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Each `run` restores the previous state and is safe to repeat.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

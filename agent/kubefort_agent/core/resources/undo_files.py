@@ -1,7 +1,5 @@
 """The undo steps for files, links and directories. See kubefort_agent.core.resources.undo."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """A systemd unit."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The host path of a volume. kubelet creates it for a pod, and this resource for a unit or a Docker container."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

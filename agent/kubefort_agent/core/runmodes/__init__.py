@@ -1,7 +1,5 @@
 """Run modes. Each module turns a component into resources, the last of which runs the component."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run mode docker: Docker runs the static pod's image, and restarts it; no kubelet is needed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.model.hosts.log import LogQuery

@@ -1,7 +1,5 @@
 """Run mode static-pod: a manifest that kubelet picks up (cmd/kubeadm/app/util/staticpod/utils.go)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeGuard

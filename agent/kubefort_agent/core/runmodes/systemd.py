@@ -5,8 +5,6 @@ A crash-looping unit backs off (systemd 254 and newer; older versions ignore the
 initial backoff, because systemd never resets a unit's restart count, however long it has been running since.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.disks import guard

@@ -1,7 +1,5 @@
 """Periodic health checks of the host's components: frequent while one is unhealthy, otherwise every ten seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """Run HTTP health probes over persistent connections, which keeps each probe cheap."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Run each watcher in its thread, and report those that keep failing."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Iterable

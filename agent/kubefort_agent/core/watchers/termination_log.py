@@ -1,7 +1,5 @@
 """Attach the last log lines of exited components to their conditions, because a crash's log is soon gone."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

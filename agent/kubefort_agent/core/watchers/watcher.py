@@ -1,7 +1,5 @@
 """The contract of whatever runs next to the reconciler. kubefort_agent.features.registry lists the watchers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Compare what is in force on a kubeadm host with what Kubefort would set up, and report what would be lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 Adoption replaces kubelet.service, 10-kubeadm.conf, kubeadm-flags.env and config.yaml. All other drop-ins stay.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from dataclasses import dataclass

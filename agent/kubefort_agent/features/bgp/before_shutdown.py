@@ -3,8 +3,6 @@
 The kubelet stops the pods, and the API server's, before systemd stops kubefort-vip.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

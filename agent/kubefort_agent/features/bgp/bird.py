@@ -3,8 +3,6 @@
 It shares nothing with a routing daemon of the host's owner: it has its own unit, socket, port and kernel tables.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import zlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The configuration file of BIRD, which it reloads without ending the sessions that did not change."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

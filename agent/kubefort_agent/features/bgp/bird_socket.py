@@ -3,8 +3,6 @@
 BIRD parses packets from the network, so its replies are untrusted input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Check that a host has the BGP peers that it needs, and can run BIRD."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Find a routing daemon of the host's owner that cannot run next to Kubefort's BIRD."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

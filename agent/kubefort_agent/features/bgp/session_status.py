@@ -1,7 +1,5 @@
 """Poll BIRD, name the cause of each session that is down, and include the result in the NodeStatus."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import Literal, NamedTuple

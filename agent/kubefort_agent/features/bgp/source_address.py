@@ -3,8 +3,6 @@
 The reconciler's parts of a file are synchronous, so this does not use pyroute2.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 import struct

@@ -4,8 +4,6 @@ The two databases, the snapshots and the blobs refer to each other, so they are 
 imports the bundle's images again, and the kubelet pulls the others and recreates its containers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid

@@ -7,8 +7,6 @@ The layout is that of the storage driver overlay2 (moby: layer/filestore.go, dae
     ROOT/overlay2/CACHE_ID/                           its files (`diff`), short name (`link`) and parents (`lower`)
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -10,8 +10,6 @@ No step removes an image, so its name and its digest stay the same. A tenant cho
 what one image says about itself is no evidence about another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -3,8 +3,6 @@
 There is no list of checkpoints. The kubelet's own last error says which of its files it cannot use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ssl

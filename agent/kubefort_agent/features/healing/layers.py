@@ -3,8 +3,6 @@
 A tenant chooses the archive, so a child process reads it, with limited time and memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib

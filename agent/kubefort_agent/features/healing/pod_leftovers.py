@@ -3,8 +3,6 @@
 The CNI plugins and the kubelet write these files without fsync, and can clean up only those that are intact.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

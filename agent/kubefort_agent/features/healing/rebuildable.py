@@ -5,8 +5,6 @@
 The caller has the evidence that the state is rebuildable and damaged, and that nothing uses it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

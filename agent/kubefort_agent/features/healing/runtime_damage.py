@@ -3,8 +3,6 @@
 A failing pod only selects the images to verify. An image is repaired only if its files differ from its content.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

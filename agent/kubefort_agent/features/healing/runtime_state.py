@@ -3,8 +3,6 @@
 State that must not be touched is in sync here: kubefort_agent.features.healing.runtime_damage reports it.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

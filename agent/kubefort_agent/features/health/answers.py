@@ -1,7 +1,5 @@
 """Answer the coordinator's requests for a health check, and for a part in a connectivity check."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Periodically report the host's certificates: those on disk and those that its components actually serve."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

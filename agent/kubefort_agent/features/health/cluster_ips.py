@@ -3,8 +3,6 @@
 The requests pass through the host's kube-proxy rules, and the DNS query also crosses the pod network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -3,8 +3,6 @@
 The pod itself only sleeps, so the check needs no image but that of the sandbox.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

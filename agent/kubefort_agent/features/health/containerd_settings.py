@@ -1,7 +1,5 @@
 """Check containerd's effective configuration for `kfctl status` and `doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Check the disks and the memory twice a minute, to warn before pods are evicted or etcd fails."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

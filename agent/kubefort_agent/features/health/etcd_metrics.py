@@ -1,7 +1,5 @@
 """Read etcd's metrics every minute, to warn early about a slow disk or a database that is nearing its quota."""
 
-from __future__ import annotations
-
 import http.client
 import re
 from collections import deque

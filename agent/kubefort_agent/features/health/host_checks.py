@@ -3,8 +3,6 @@
 The results never enter the conditions of the NodeStatus, so they do not affect convergence or upgrade gates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Check this host about once a minute, so that `kfctl status` need not ask every host of a large fleet."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Keep Kubefort's directories from growing unnoticed (docs/concepts/data-retention.md)."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

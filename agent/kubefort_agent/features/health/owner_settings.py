@@ -1,7 +1,5 @@
 """Repeat the preflight checks whose result the host's owner can change at any time, for `kfctl doctor`."""
 
-from __future__ import annotations
-
 from kubefort_agent.core.watchers.watcher import HostWatcher
 from kubefort_agent.features.preflight.in_force import REPEATED
 

@@ -1,7 +1,5 @@
 """Find what on this host keeps a pod's packets from passing. It starts processes, so call it after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Report which containerd the host uses, and warn if a containerd package is installed next to the bundle's."""
 
-from __future__ import annotations
-
 from kubefort import findings
 from kubefort.model.hosts.status import RuntimeStatus
 from kubefort.model.releases.runtimes import version_of

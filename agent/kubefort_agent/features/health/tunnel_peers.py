@@ -4,8 +4,6 @@ A probe that gets no answer shows nothing by itself. A fault is reported only if
 host, a probe that differs in one respect is answered: one outside the tunnel, or a smaller one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import hashlib

@@ -3,8 +3,6 @@
 The next batch is read only after the previous one is sent, so buffering is limited to gRPC's window for that call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import traceback

@@ -3,8 +3,6 @@
 `kubefort-agent support` runs the collection. It needs no coordinator, no running agent and no desired state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

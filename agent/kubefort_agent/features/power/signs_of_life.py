@@ -1,7 +1,5 @@
 """Look for a sign of life on another host. The coordinator may power that host off, so any doubt gives "unknown"."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import math

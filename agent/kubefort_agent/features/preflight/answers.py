@@ -1,7 +1,5 @@
 """Answer the coordinator's request to check another version, virtual IP, BGP peers, address pool or kernel modules."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

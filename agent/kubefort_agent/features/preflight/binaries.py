@@ -1,7 +1,5 @@
 """Check for the binaries that kubelet, kube-proxy, the pod network and the agent run."""
 
-from __future__ import annotations
-
 import shutil
 
 from kubefort.model.hosts.spec import NodeSpec

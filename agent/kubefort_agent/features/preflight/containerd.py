@@ -1,7 +1,5 @@
 """Check that Kubefort's keys can be added to containerd's configuration without losing a setting of the owner."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Check for leftover cluster files, free disk space, and the fsync latency of etcd's disk."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

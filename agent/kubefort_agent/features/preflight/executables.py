@@ -1,7 +1,5 @@
 """Check that binaries can be installed and executed in each directory into which they go."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

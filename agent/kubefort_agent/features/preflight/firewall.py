@@ -1,7 +1,5 @@
 """Check for firewalls that block traffic between hosts or pods."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

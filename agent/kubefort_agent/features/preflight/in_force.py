@@ -3,8 +3,6 @@
 On a member, the agent repeats the checks in REPEATED for `kfctl doctor`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

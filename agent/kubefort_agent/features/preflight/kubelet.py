@@ -1,7 +1,5 @@
 """Check what the settings of the kubelet and kube-proxy require of the host."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import platform

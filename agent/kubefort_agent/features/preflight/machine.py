@@ -1,7 +1,5 @@
 """Check the machine: CPUs, memory, kernel, clock, swap and privileges."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

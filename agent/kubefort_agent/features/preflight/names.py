@@ -1,7 +1,5 @@
 """Check that the hostname is a valid node name and resolves to this host."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 

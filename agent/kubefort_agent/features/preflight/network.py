@@ -1,7 +1,5 @@
 """Check the host's address, the cluster's subnets and IP forwarding."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import shutil

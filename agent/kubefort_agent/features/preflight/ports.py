@@ -1,7 +1,5 @@
 """Check the ports that the components will listen on."""
 
-from __future__ import annotations
-
 import re
 
 from kubefort.kubeadm.ports import of_host

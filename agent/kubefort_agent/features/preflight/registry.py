@@ -1,7 +1,5 @@
 """List and run the preflight checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from importlib import import_module

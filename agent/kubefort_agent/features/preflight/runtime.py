@@ -1,7 +1,5 @@
 """Check that the container runtime is installed, serves CRI, and uses the same cgroup driver as kubelet."""
 
-from __future__ import annotations
-
 import re
 
 from kubefort import findings

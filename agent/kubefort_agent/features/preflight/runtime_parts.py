@@ -1,7 +1,5 @@
 """Check that the host or the bundle provides each part of the container runtime, in a version that works."""
 
-from __future__ import annotations
-
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.releases.runtimes import TITLES, Part, artifacts_of, numbers, unmet_requirement, version_of

@@ -1,7 +1,5 @@
 """Update the distribution's packages in a transient unit, which outlives the agent and is never killed by it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

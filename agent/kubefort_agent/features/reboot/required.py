@@ -1,7 +1,5 @@
 """Report whether the host needs a reboot."""
 
-from __future__ import annotations
-
 from kubefort_agent.core.watchers.watcher import HostWatcher
 
 

@@ -4,8 +4,6 @@ Both start only while the connected coordinator asks for them. The spec on disk 
 been aborted, and the node uncordoned, while the agent was stopped or disconnected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Poll kubefort-vip for the state of the Service addresses, and include it in the NodeStatus."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Apply new Service addresses during a slow pass. They follow pods, so they cannot wait for a download to end."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator

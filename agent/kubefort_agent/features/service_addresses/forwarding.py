@@ -5,8 +5,6 @@ check for the Service counts a local endpoint. If the agent stops, kubefort-vip 
 with a current one for Local Services. While kube-proxy or a listing of its rules is slow, the last answer stays too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

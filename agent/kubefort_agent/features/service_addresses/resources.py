@@ -1,7 +1,5 @@
 """The Service addresses in the configuration of kubefort-vip, and the resource that writes them."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Iterator

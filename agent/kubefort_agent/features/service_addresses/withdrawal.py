@@ -1,7 +1,5 @@
 """Withdraw the Service addresses of BGP pools: before BIRD restarts, and when they are no longer wanted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -4,8 +4,6 @@ Nothing here outlasts the boot: the countdown is in /run, no manifest is removed
 therefore starts as it does after any power loss.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

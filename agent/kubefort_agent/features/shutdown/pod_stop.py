@@ -5,8 +5,6 @@ host's control plane without waiting for other hosts, and ends the pods for good
 after the boot the kubelet starts the same pods again. See pkg/kubelet/kuberuntime for the labels and the sequence.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

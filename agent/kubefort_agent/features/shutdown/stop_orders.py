@@ -5,8 +5,6 @@ Neither value can change, so the agent asks once for each pod. The answers are i
 cannot start the pods without the API server either.
 """
 
-from __future__ import annotations
-
 import contextlib
 
 from kubefort.errors import InvalidInput, Unavailable

@@ -3,8 +3,6 @@
 Only the mount table is read. Any access to a volume can hang, so that is left to processes that can be abandoned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Check that the virtual IP and its VRID are unused on this network before the host can claim them."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Make this host give up the virtual IP: before a component behind it restarts, and when it is no longer wanted."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

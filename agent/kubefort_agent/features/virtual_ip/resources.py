@@ -1,7 +1,5 @@
 """The configuration file of kubefort-vip on a control-plane host, and the resource that writes it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

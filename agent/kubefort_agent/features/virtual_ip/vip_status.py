@@ -1,7 +1,5 @@
 """Poll kubefort-vip, include its status in the NodeStatus, and emit an event whenever the holder changes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import Literal

@@ -1,7 +1,5 @@
 """Read the thresholds at which the running kubelet evicts pods (cmd/kubelet/app/server.go, pkg/kubelet/eviction)."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

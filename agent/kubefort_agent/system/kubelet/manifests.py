@@ -1,7 +1,5 @@
 """Read the kubelet's manifest directory as the kubelet does: every file whose name does not start with a dot."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ The kubelet parses all of its flags and exits at --version, before it opens a fi
 gates and node labels later, but before it loads the file in --config (cmd/kubelet/app/server.go).
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

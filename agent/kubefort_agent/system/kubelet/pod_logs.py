@@ -5,8 +5,6 @@ N.log.YYYYMMDD-hhmmss and compresses all but the newest rotated file. A line has
 or P (partial), and the text (kubernetes: pkg/kubelet/kuberuntime/logs, pkg/kubelet/logs/container_log_manager.go).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -3,8 +3,6 @@
 A busy node has 100,000 entries. For each 1,000, pyroute2 needs 400 ms, and this module 15 ms.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection
 

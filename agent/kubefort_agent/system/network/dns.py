@@ -1,7 +1,5 @@
 """A minimal DNS client: one address query over UDP (RFC 1035 section 4; AAAA records: RFC 3596)."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import secrets

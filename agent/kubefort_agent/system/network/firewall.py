@@ -1,7 +1,5 @@
 """Manage source NAT and forwarding for pods, in dedicated iptables chains."""
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 from collections.abc import Iterable

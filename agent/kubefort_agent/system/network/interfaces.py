@@ -4,8 +4,6 @@ This reads /proc, where a route with a gateway can be skipped without decoding i
 10 ms, and pyroute2 400 ms.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Briefly delay traffic to loopback ports: the kernel drops the packets, and TCP retransmits them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

@@ -7,8 +7,6 @@ echo request or of its reply, which both hosts can see without any help from the
 Only an answer from the host itself changes what is known about it. A host that is down or slow changes nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -4,8 +4,6 @@ The agent asks every two seconds, which takes 0.02 ms. pyroute2 has no call for 
 a socket.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.system.files import text_or_empty

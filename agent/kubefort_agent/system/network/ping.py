@@ -1,7 +1,5 @@
 """Probes that the other host's kernel answers, however busy its processes are: ICMP echo and the TCP handshake."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

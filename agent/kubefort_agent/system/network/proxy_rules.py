@@ -1,7 +1,5 @@
 """Remove what kube-proxy leaves in the kernel in each of its modes (pkg/proxy/*/proxier.go, CleanupLeftovers)."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

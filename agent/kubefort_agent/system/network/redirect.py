@@ -1,7 +1,5 @@
 """Redirect this host's own connections to one TCP port from old addresses to new ones, with nftables."""
 
-from __future__ import annotations
-
 import hashlib
 
 from kubefort.system.process import run

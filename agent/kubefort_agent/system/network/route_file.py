@@ -1,7 +1,5 @@
 """The cluster's route table on disk, from which the routes return after a reboot without the coordinator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.errors import InvalidInput

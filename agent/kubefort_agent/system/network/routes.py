@@ -6,8 +6,6 @@ A host has a route to every other host, so reading and changing them does not us
 400 ms and 18 MB to read them (20 ms here), and 2.6 s to add them (0.4 s here). The same goes for a lookup of each host.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

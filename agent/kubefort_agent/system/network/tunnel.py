@@ -8,8 +8,6 @@ routes would need the same neighbors, because the receiver accepts only its own 
 There are entries for thousands of hosts, so these do not use pyroute2 (see kubefort_agent.system.network.routes).
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib

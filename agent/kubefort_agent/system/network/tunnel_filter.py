@@ -1,7 +1,5 @@
 """The nftables rules of the tunnel. VXLAN has no authentication, so only the cluster's hosts may send to its port."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import socket

@@ -3,8 +3,6 @@
 The source is the result that libcni caches for every network plugin (libcni/api.go, cachedInfo).
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

@@ -1,7 +1,5 @@
 """Find the addresses that containers use, from the kernel, and the files that CNI plugins keep about them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

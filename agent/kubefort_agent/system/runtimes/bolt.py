@@ -4,8 +4,6 @@ A file is a sequence of pages. Pages 0 and 1 take turns to name the root of a B+
 nested buckets. A commit never overwrites a page of the current tree (go.etcd.io/bbolt, internal/common).
 """
 
-from __future__ import annotations
-
 import mmap
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Manage containerd images and containers in the Kubernetes namespace, using ctr."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Read containerd's configuration as containerd does: its command line, its main file and the imported files."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

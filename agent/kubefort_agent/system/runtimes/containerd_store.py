@@ -9,8 +9,6 @@ The layout is the same from 1.0 to 2.3 (containerd: core/metadata/buckets.go, co
     STATE/io.containerd.runtime.v2.task/NAMESPACE/ID     a container that has a shim
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import time

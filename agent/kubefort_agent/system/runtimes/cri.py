@@ -1,7 +1,5 @@
 """Call containerd through the Container Runtime Interface, as the kubelet does."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Sequence
 from pathlib import Path

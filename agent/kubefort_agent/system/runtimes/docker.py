@@ -1,7 +1,5 @@
 """Manage Docker containers and images. Only this module imports the Docker SDK, and it does so lazily."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

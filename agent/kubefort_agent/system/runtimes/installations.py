@@ -1,7 +1,5 @@
 """Find containerd, runc and the CNI plugins on a host, and tell the host's own copies from the bundle's."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from pathlib import Path

@@ -3,8 +3,6 @@
 The routes are in the kernel, so they outlast this process, and the next process takes them over.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kubefort.errors import Unavailable

@@ -6,8 +6,6 @@ that, so the address is never without a holder. Before a node takes an address t
 whether anyone answers for it. That also prevents two holders if only the advertisements are lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

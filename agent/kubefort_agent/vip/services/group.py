@@ -1,7 +1,5 @@
 """Send and receive the signed advertisements for Service addresses."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from pathlib import Path

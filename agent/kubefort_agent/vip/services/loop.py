@@ -4,8 +4,6 @@ It wakes once per interval (a "tick") to read and send advertisements, and for A
 the addresses themselves only if something has changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ kube-proxy's rules need no local address. Without one, the host's own ports are 
 a process that dies or hangs stops answering at once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import struct

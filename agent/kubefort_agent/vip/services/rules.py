@@ -4,8 +4,6 @@ A connection through kube-proxy is a conntrack entry on the node where it began.
 passes every TCP packet that belongs to no connection of its own to the former holder, which replies to the client.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -11,8 +11,6 @@ steady state costs the same for any number of addresses. The receiver is a hash 
 does not cover the destination.
 """
 
-from __future__ import annotations
-
 import hmac
 import struct
 

@@ -1,7 +1,5 @@
 """Build a kubeconfig with a client certificate that the coordinator signs."""
 
-from __future__ import annotations
-
 import base64
 from pathlib import Path
 from typing import NamedTuple

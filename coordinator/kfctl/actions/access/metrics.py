@@ -1,7 +1,5 @@
 """Create and renew the files with which Prometheus scrapes the coordinators."""
 
-from __future__ import annotations
-
 import grp
 import json
 import os

@@ -1,7 +1,5 @@
 """Give a new operator access. The private key is created on that operator's machine and never leaves it."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

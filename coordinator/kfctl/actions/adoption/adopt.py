@@ -1,7 +1,5 @@
 """The steps of `kfctl adopt`. The command is safe to re-run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

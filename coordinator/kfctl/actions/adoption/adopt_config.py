@@ -1,7 +1,5 @@
 """Convert the nodes and configuration (v1beta3 or v1beta4) of a kubeadm cluster to cluster.yaml. Does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

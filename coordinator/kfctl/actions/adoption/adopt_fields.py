@@ -1,7 +1,5 @@
 """What adoption does with each field of kubeadm's ClusterConfiguration (v1beta3 and v1beta4). Does no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

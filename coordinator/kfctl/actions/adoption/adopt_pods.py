@@ -4,8 +4,6 @@ The pods also show manual edits and kubeadm's patches. An edit is kept if every 
 operator decides, because cluster.yaml has one set of settings for all hosts.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence

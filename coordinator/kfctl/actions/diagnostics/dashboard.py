@@ -1,7 +1,5 @@
 """Run the dashboard's server, and print its one-time URLs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

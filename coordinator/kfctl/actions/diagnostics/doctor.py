@@ -1,7 +1,5 @@
 """Collect the findings of `kfctl doctor` from the coordinator, and from the hosts if the coordinator is down."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

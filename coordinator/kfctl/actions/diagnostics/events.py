@@ -1,7 +1,5 @@
 """Print and follow events, across restarts of the coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Put the faults of kfctl's own host before the findings that they may have caused."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kubefort import findings

@@ -1,7 +1,5 @@
 """Print a component's logs from several hosts, merged by time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """The archive of `kfctl support-bundle`, and its index."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

@@ -1,7 +1,5 @@
 """Collect a support bundle. Each source can fail or hang on its own; the index of the archive then says so."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """`kfctl accept-data HOST`: accept a host's disks through the coordinator, or as root on that host."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Drain or remove a host, replace it with another one, or readmit it with a new key."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """The missing disks of the host that kfctl runs on, for `kfctl status` and `kfctl doctor`."""
 
-from __future__ import annotations
-
 from kubefort import findings
 from kubefort.diagnosis.hosts import missing_data
 from kubefort.model.reports.health import Finding

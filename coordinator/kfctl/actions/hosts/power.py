@@ -1,7 +1,5 @@
 """Show a host's power, and power it on. Both work while etcd has no quorum, and so no coordinator leads."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Start a rolling reboot, which may include the host that kfctl runs on."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

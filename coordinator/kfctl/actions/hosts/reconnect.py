@@ -1,7 +1,5 @@
 """The steps of `kfctl address reconnect`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

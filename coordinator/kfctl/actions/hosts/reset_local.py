@@ -1,7 +1,5 @@
 """`kfctl reset`: reset this host without a coordinator, using the agent's normal cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

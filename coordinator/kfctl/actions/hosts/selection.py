@@ -1,7 +1,5 @@
 """Turn the label selector of a rollout into the names of its hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.errors import InvalidInput

@@ -1,7 +1,5 @@
 """The steps of `kfctl address set`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Request a shutdown of the cluster and follow it, through a change of leader or without one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

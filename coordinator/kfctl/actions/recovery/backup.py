@@ -1,7 +1,5 @@
 """Save a backup, and get the secret that encrypts or decrypts one."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -3,8 +3,6 @@
 Nothing is assumed about a host that does not answer: it may lead, or know of a restore that the others have missed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -7,8 +7,6 @@ others return by themselves once etcd is healthy. Only a coordinator's operation
 cannot stop a second member: it follows the first one's operation. Each attempt starts from what it finds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

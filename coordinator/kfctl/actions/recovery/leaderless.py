@@ -1,7 +1,5 @@
 """Commands that must work when etcd is lost or full, so that none of several coordinators can lead."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

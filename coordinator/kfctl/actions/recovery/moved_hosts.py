@@ -1,7 +1,5 @@
 """Recognize that no coordinator leads because control-plane hosts have other addresses, and name the command."""
 
-from __future__ import annotations
-
 from kubefort import findings
 from kubefort.model.reports import fixes
 from kubefort.model.reports.health import Finding

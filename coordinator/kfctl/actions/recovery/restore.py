@@ -3,8 +3,6 @@
 Each step follows from the facts alone, so a second run continues where an interrupted one stopped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

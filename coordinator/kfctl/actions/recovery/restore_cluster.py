@@ -4,8 +4,6 @@ The coordinator's whole directory is prepared and verified under another name. R
 host. The directory then holds the plan, from which a second run continues.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

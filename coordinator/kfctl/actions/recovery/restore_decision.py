@@ -10,8 +10,6 @@ A step never goes on without a host that the operator has not named as lost. It 
 survives, and it uses a snapshot only if the operator has named one.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Collect the facts from which `kfctl restore` decides, from the coordinator or from the hosts. Changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`kfctl apply` and `kfctl plan -f`: send a cluster.yaml to the coordinator, which plans and runs the changes."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import json

@@ -1,7 +1,5 @@
 """The steps of `kfctl config edit`."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

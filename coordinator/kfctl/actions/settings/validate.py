@@ -1,7 +1,5 @@
 """The steps of `kfctl config validate`."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

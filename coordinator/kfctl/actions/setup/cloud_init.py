@@ -6,8 +6,6 @@ boot. Until the host has joined, it writes the token to /run and a per-boot scri
 stage and whose failure `cloud-init status` reports.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import textwrap

@@ -1,7 +1,5 @@
 """The steps of `kfctl init`. Each step is skipped if it is already done, so the command is safe to re-run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Merge cluster.yaml and flags into the cluster that `kfctl init` requests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The coordinator and containerd do not inherit that environment. They use only the setting `proxy`.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import json
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """The steps of `kfctl join`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Parse labels and taints in kubectl's syntax."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The steps of `kfctl token create`."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Get bundles to the coordinator: from a directory that the operator names, or by downloading one."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

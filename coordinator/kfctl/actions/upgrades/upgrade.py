@@ -1,7 +1,5 @@
 """The requests and the output of `kfctl upgrade`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Choose the release that an upgrade goes to, and download the bundles that it needs."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

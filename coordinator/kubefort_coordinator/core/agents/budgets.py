@@ -1,7 +1,5 @@
 """What one host may cost the coordinator. A host that exceeds a budget is slowed down; nothing that it sent is lost."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kubefort_coordinator.core.util.budget import TokenBucket

@@ -1,7 +1,5 @@
 """What the connectivity checks have found on each node. Kept in memory only; see features.health.connectivity."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Set
 from dataclasses import dataclass, field, replace

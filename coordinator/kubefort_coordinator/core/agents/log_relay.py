@@ -1,7 +1,5 @@
 """Relay logs from an agent to an operator. There is no buffer: a chunk is read once the previous one is delivered."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

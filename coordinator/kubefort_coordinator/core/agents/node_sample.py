@@ -1,7 +1,5 @@
 """Decide which Nodes a health gate reads, so that the gate between two hosts does not list 5,000 of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 NODES_PER_HOST = 100

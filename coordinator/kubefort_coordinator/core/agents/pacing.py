@@ -1,7 +1,5 @@
 """How often the workers of a large fleet ping, report and reconnect, so that the total does not grow with the fleet."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kubefort.model.settings.cluster import CONTROL_PLANE

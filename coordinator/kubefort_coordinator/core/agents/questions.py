@@ -1,7 +1,5 @@
 """What the coordinator is asking agents, apart from their specs. core.api.fleet sends it over their streams."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

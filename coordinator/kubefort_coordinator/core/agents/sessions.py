@@ -1,7 +1,5 @@
 """Each agent's connection state and latest status. Kept in memory only, because agents resend it on connecting."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Set

@@ -3,8 +3,6 @@
 It is kept in memory only. It thus needs no quorum to go on, and nothing of it is left to act on after the next boot.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

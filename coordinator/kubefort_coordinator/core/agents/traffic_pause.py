@@ -3,8 +3,6 @@
 Nothing is stored, because a pause ends by itself after one second (kubefort_agent.system.network.loopback_delay).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

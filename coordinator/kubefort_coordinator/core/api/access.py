@@ -1,7 +1,5 @@
 """The access table: who may call each RPC. api/permissions.py raises the required role for some requests."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from kubefort.model.access import OperatorRole

@@ -1,7 +1,5 @@
 """Wrap every RPC of an authenticated caller: check the operator's role, audit the call, and redact the response."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Iterator

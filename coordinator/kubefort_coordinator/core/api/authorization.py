@@ -1,7 +1,5 @@
 """The interceptor that enforces the access table and converts errors to gRPC statuses."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

@@ -1,7 +1,5 @@
 """Decide whether a bundle may be stored: it is signed, it suits the hosts, and it replaces nothing that they run."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Decide whether an enrolling host may have the name, the pool and the addresses that it claims."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Refused, Unavailable

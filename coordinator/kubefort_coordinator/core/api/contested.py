@@ -11,8 +11,6 @@ loss or a network failure, so an overlap alone proves nothing: it only delays th
 The finding is stored, and only revoking the host clears it, because the copy of the key still exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

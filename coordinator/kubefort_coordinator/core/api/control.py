@@ -1,7 +1,5 @@
 """The control service, which handles operator requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The enrolment service, which exchanges a join token for a client certificate."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """The fleet service, which handles agent requests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ A client is admitted by the hash of its key, not only by its issuer. Every clien
 Deleting the old hashes therefore also shuts out connections that were opened with a certificate from the old CA.
 """
 
-from __future__ import annotations
-
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.hosts.status import CertificateState

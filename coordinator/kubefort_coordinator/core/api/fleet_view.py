@@ -1,7 +1,5 @@
 """Describe the cluster and its hosts for overviews. A host's small row is rebuilt only if its sources have changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

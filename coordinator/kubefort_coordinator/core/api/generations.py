@@ -1,7 +1,5 @@
 """Remember the spec generation that each host has reached, to detect a host that starts from an older disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

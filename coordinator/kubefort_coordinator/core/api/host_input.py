@@ -1,7 +1,5 @@
 """Validate the protobuf messages of hosts. kubefort.model.bounds does the same for the documents in them."""
 
-from __future__ import annotations
-
 import ipaddress
 import math
 from typing import Any

@@ -4,8 +4,6 @@ While a call waits for its budget, nothing is read from it, so gRPC's flow contr
 bounds the connections, calls and bytes that can wait; this module bounds the work that they cause.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

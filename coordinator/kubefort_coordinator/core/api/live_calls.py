@@ -1,7 +1,5 @@
 """End the calls in progress of a caller that has lost its access, without any help from that caller."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

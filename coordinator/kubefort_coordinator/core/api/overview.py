@@ -1,7 +1,5 @@
 """Answer GetOverview. The response grows with what the caller selects, not with the fleet."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from kubefort.diagnosis import host_rows

@@ -1,7 +1,5 @@
 """What a host may do with, and learn about, the operation that changes it."""
 
-from __future__ import annotations
-
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.operations.operation import OperationState

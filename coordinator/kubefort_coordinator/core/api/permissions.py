@@ -7,8 +7,6 @@ The role follows the effect, not the command: what drains a trusted host, or abo
 bundle. It drains trusted hosts too, but an operator cannot make it delete their pods or data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any

@@ -9,8 +9,6 @@ the word. So there are two steps, and the first does not depend on any secret:
    write is also searched for short ones. Names, labels, titles and the errors of a request are never searched.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

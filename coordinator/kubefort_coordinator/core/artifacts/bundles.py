@@ -1,7 +1,5 @@
 """Store bundles on the coordinator, to serve them to agents."""
 
-from __future__ import annotations
-
 import dataclasses
 import errno
 import os

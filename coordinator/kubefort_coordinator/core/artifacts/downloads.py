@@ -11,8 +11,6 @@ A host has one time slice, and one chunk in memory, at a time.
 An operation can also limit each host's rate, so that an upgrade does not starve workloads of network or disk bandwidth.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import OrderedDict, defaultdict, deque

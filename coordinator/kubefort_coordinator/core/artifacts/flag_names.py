@@ -1,7 +1,5 @@
 """Check the names of the operator's flags before an operation starts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Receive the files that kfctl has on another machine, or that the coordinator has no permission to read."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Check that hosts have the BGP peers that they need, and that their sessions are established."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kubefort.config.bgp import host_problems

@@ -3,8 +3,6 @@
 No clock is known to be right, and a site may have no NTP server, so the only evidence is that clocks agree.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kubefort.errors import Refused

@@ -1,7 +1,5 @@
 """Query the health of etcd members for the rules in clients.etcd.quorum, and prepare a member to stop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ Each gate returns what it is waiting for, or None if it passes. To add one, writ
 and add its name to kubefort.model.settings.rollout_defaults.GateName. The gate `pods` has a module of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Per-host health checks for rollouts. Each returns what it is waiting for, or None if the check passes."""
 
-from __future__ import annotations
-
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.certificates import CA_FILES, CA_NAMES
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS

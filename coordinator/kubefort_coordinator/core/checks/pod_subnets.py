@@ -1,7 +1,5 @@
 """How many hosts the pod subnets hold, whether Kubefort or the controller manager divides them."""
 
-from __future__ import annotations
-
 import ipaddress
 
 from kubefort.config.validation import allocates_pod_cidrs, node_prefixes

@@ -1,7 +1,5 @@
 """The gate `pods`: read the cluster, keep the running rollout's records, and apply core.rules.health to them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Combine the preflight results of several hosts into one report, and add the checks that compare hosts."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import islice

@@ -4,8 +4,6 @@ The setting `store` is what the operator wants. A self-upgrade, an etcd restore,
 leave etcd without changing it, and features.replication.replicas returns there.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 

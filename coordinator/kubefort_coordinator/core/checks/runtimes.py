@@ -1,7 +1,5 @@
 """Check requests against the container runtimes that the hosts report. A host that has not reported passes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kubefort.errors import Refused

@@ -4,8 +4,6 @@ A slow host takes long, but it makes progress, and its components exit only whil
 So a host has failed if a component keeps exiting although everything that it needs is healthy, or if nothing changes.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Workers that did not answer while an upgrade prepared all hosts. Each is checked before its own step instead."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kubefort.model.settings.cluster import CONTROL_PLANE

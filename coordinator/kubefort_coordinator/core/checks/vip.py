@@ -1,7 +1,5 @@
 """The state of the virtual IP as control-plane hosts report it, and the coordinator state that controls it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kubefort.kubeadm.addresses import canonical

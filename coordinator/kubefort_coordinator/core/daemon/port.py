@@ -1,7 +1,5 @@
 """One port of the coordinator: a listener that enforces the limits, and the gRPC server behind it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Start the operations that features have scheduled, such as etcd snapshots and repairs."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

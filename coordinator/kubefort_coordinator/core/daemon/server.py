@@ -1,7 +1,5 @@
 """The coordinator's two gRPC servers: enrolment (server-side TLS) and fleet (mutual TLS)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from functools import partial

@@ -1,7 +1,5 @@
 """Select the CAs and secrets that are in use, and issue the coordinator's own client certificates."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 from collections.abc import Callable

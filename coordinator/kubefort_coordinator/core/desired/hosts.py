@@ -1,7 +1,5 @@
 """Select hosts by their stored state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC, datetime
 

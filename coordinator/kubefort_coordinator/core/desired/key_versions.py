@@ -1,7 +1,5 @@
 """Compute which versions of the cluster's keys are valid, cluster-wide and per host during a rotation. No I/O."""
 
-from __future__ import annotations
-
 from kubefort.model.settings.keys import SECRETS, SIGNING, STEPS, Key, KeyStep
 
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord

@@ -1,7 +1,5 @@
 """Decide which API server load balancer each host runs, which backends it has, and where clients connect. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 
 from kubefort.errors import Refused

@@ -1,7 +1,5 @@
 """Change the cluster and host records, and publish the resulting NodeSpecs in the same transaction."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import time

@@ -1,7 +1,5 @@
 """Render each host's NodeSpec from the records. No I/O; no other module decides what a spec contains."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import ipaddress

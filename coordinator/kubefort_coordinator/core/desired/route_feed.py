@@ -1,7 +1,5 @@
 """Send the route table to the connected agents: nothing, a difference, or as a last resort the whole table."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Derive the route table of the routed pod network from the host records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ These fields change whenever a pod or a Service does. They are published without
 waits for a generation is delayed by them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

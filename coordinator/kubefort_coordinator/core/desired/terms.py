@@ -9,8 +9,6 @@ Restoring a coordinator from a backup increments its term. That leaves two cases
 Both rest on the host's word, so they affect only that host, and a host can diverge only once after each restore.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Set
 from typing import NamedTuple
 

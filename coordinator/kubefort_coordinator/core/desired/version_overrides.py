@@ -4,8 +4,6 @@
 in the host's own bundle, so a cluster upgrade never downgrades a component. The next upgrade drops a stale override.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Mapping
 

@@ -12,8 +12,6 @@ A resource whose name starts with "host" exists once for each host. docs/referen
 table that follows from all this.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Literal

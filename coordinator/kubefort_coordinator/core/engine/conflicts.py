@@ -1,7 +1,5 @@
 """Decide which of the running operations goes first, from their needs (engine.concurrency) and their Precedence."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 
 from kubefort.errors import Refused

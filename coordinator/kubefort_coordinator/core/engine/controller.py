@@ -1,7 +1,5 @@
 """The coordinator's kind of watcher, and the finding about one that keeps failing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial

@@ -3,8 +3,6 @@
 The start and end of each phase are journalled. What a phase waits for is kept only in memory (engine.progress).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

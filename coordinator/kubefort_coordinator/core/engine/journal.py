@@ -1,7 +1,5 @@
 """Queries and housekeeping on the journal of operations."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Read the zones of the workers' Nodes before a rollout is planned, because planning cannot wait for the API."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 from collections.abc import Collection, Iterable, Mapping, Sequence

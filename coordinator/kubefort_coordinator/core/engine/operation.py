@@ -10,8 +10,6 @@ A type must have a name, arguments, a title and phases. Everything else is an op
     Precedence   exceptions to the order that follows from its `needs`
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Phases, the steps of an operation. Each has a title and a `run` method that returns instead of looping."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence

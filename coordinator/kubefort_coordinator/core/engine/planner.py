@@ -1,7 +1,5 @@
 """Requests that need several operations: plan them, then journal them as one queue (see engine.queue)."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass

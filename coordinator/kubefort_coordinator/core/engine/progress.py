@@ -1,7 +1,5 @@
 """The state of operations as clients see it: the journal, and what each running phase is waiting for."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 

@@ -7,8 +7,6 @@ operation can start in between. If one fails, is paused or is aborted, the rest 
 The runner resolves and checks a deferred operation when it starts, against the cluster as it is then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

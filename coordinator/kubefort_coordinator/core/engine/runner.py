@@ -1,7 +1,5 @@
 """The runner, which starts, resumes, pauses and aborts operations, and executes those that no other one blocks."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

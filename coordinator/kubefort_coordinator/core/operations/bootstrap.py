@@ -1,7 +1,5 @@
 """The bootstrap operation: create a cluster from enrolled hosts."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """The join operation: add a host to a running cluster."""
 
-from __future__ import annotations
-
 from kubefort.model.operations.operation import JoinArguments
 from kubefort.model.settings.cluster import CONTROL_PLANE
 

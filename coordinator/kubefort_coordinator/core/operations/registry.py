@@ -1,7 +1,5 @@
 """The kinds of operation and the planners: those of the core, and those of its features."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

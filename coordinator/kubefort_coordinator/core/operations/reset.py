@@ -1,7 +1,5 @@
 """The reset operation: remove a host from the cluster and clean it up, optionally draining it first."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar

@@ -3,8 +3,6 @@
 See kubefort.model.settings.host_files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

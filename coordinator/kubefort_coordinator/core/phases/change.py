@@ -8,8 +8,6 @@ The change and the revert are each one write to the host's record, together with
 continues either. Neither needs the Kubernetes API, which is down if the only control-plane host has failed.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from dataclasses import dataclass, field
 from functools import partial

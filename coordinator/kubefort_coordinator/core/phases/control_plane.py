@@ -1,7 +1,5 @@
 """Phases that start the initial control plane, and add control-plane hosts to it as etcd learners."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Cordon nodes during an operation, and restore their previous schedulability afterwards."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Wait until the volumes of evicted pods are detached, before their node reboots or is deleted."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Phases that cordon, uncordon and drain a node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Carry out the drain of one node: cordon it, remove the pods that core.rules.drain allows, and keep its deadlines."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Awaitable, Collection

@@ -1,7 +1,5 @@
 """Phases that wait for, check and prepare hosts. They handle hosts concurrently, because these share nothing yet."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

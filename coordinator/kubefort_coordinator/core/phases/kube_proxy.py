@@ -1,7 +1,5 @@
 """Phases that roll out kube-proxy's DaemonSet at the pace of a rollout's batches."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Phases that register hosts as nodes and wait for them to become Ready."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Phases that write objects into the Kubernetes API."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import ClassVar

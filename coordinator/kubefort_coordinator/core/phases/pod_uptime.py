@@ -3,8 +3,6 @@
 That host was empty when its gate passed, so the pods of the next drain are the first evidence that it can run pods.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The phase that restarts a component."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Phases that shift traffic away from a host's API server before it stops, until the operation ends."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import ClassVar

@@ -9,8 +9,6 @@ An operation lists its writes once, and the same requests are sent in three ways
 What a repair has left undone is in ClusterRecord.refused_writes, until the next `kfctl apply` writes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 This is like kubeadm's external CA mode, but each key is generated on the host that uses it and never leaves it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The coordinator's CAs, keys and secrets on disk, and which hosts may fetch them."""
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import ipaddress

@@ -1,7 +1,5 @@
 """Create operators, change their roles and revoke them."""
 
-from __future__ import annotations
-
 import re
 
 from kubefort.errors import InvalidInput, Refused

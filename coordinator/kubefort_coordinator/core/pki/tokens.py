@@ -1,7 +1,5 @@
 """Join tokens in kubeadm's format, and a rate limit on failed attempts."""
 
-from __future__ import annotations
-
 import collections
 import datetime
 import hashlib

@@ -4,8 +4,6 @@ Kubernetes cannot revoke a certificate. So a person gets no name or group whose 
 and deleting that person's role bindings always ends the access.
 """
 
-from __future__ import annotations
-
 import datetime
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The phases that guard a rollout: the health baseline at its start, and the gate between its batches."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

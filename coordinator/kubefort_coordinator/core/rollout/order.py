@@ -1,7 +1,5 @@
 """The order in which a rollout visits hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 from kubefort.model.settings.cluster import CONTROL_PLANE

@@ -1,7 +1,5 @@
 """Plan a rollout: its hosts, their order, the batches and the phases."""
 
-from __future__ import annotations
-
 import fnmatch
 import functools
 import shutil

@@ -1,7 +1,5 @@
 """Choose the hosts that a rollout drains next."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

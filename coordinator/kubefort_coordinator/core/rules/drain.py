@@ -3,8 +3,6 @@
 PodDisruptionBudgets are not among these rules. The API server applies them when it is asked for an eviction.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 The copy assumes that an evicted pod is replaced at once, and that nothing else changes.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace

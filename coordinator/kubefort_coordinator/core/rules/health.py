@@ -10,8 +10,6 @@ Each check has a function that names the owners whose state it needs, because re
 Each returns texts that complete "waiting for ...".
 """
 
-from __future__ import annotations
-
 import hashlib
 import shlex
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence

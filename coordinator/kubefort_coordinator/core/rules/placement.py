@@ -4,8 +4,6 @@ It applies the default scheduler's filters (k8s.io/kubernetes/pkg/scheduler/fram
 preemption, of autoscalers, or of which node scores best. Only the scheduler knows for certain.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Read a View from the API. Each function raises the client's errors, unless it says otherwise."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the rules know about a cluster at one moment, and how that follows from the API's objects."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

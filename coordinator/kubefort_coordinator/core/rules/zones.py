@@ -3,8 +3,6 @@
 A kubelet can set its own zone, so these rules only order hosts and make batches smaller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import groupby, takewhile
 

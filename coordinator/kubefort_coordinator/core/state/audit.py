@@ -9,8 +9,6 @@ Entries are documents in the store, grouped into buckets with a quota each, so a
 In the last two, repeats of a call share one entry, so the log grows with the number of hosts and not with time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import heapq

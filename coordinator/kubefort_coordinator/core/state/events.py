@@ -1,7 +1,5 @@
 """Record the events that `kfctl events` shows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Set

@@ -1,7 +1,5 @@
 """Run work that outlives the request that started it, so that the request need not wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine

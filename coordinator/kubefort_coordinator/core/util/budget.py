@@ -1,7 +1,5 @@
 """The token bucket behind the limits on what a client sends and asks for."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import types

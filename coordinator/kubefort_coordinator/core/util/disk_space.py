@@ -1,7 +1,5 @@
 """Check for free space on the coordinator's disk."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 They can be read without Kubefort: `age --decrypt --identity KEY FILE | gunzip`.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import zlib

@@ -1,7 +1,5 @@
 """Do the same work for many hosts, a bounded number at a time, so that no host can fail or hold up the others."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections import Counter, defaultdict

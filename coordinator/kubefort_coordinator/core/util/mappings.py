@@ -1,7 +1,5 @@
 """Keep the mappings of a long-running process from growing."""
 
-from __future__ import annotations
-
 from collections.abc import MutableMapping, Set
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Return freed memory to the operating system, so that an idle coordinator stays as small as a new one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """Wait for changes."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kubefort.system.retry import within

@@ -4,8 +4,6 @@ Such code must not be suspended: nothing may change between its checks and its w
 needs a result, the work runs in a thread, and the code then runs again from its start, on the current state.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 from contextvars import ContextVar

@@ -1,7 +1,5 @@
 """Warnings that a client can cause at will, limited so that they cannot fill the journal or hide other entries."""
 
-from __future__ import annotations
-
 import collections
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Measure how long a condition has been true."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from typing import Literal, get_args
 

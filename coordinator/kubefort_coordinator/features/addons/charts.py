@@ -1,7 +1,5 @@
 """Install and uninstall an add-on's Helm release. Every step is safe to repeat after a crash."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

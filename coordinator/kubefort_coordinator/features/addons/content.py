@@ -1,7 +1,5 @@
 """What an add-on is to install: its stored files, with the placeholders replaced."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import gzip

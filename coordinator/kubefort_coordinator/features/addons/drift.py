@@ -1,7 +1,5 @@
 """Compare the add-ons with the cluster. Only the metadata of objects is read, and helm does not run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What add-ons add to the core."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kubefort.model.operations.operation import BootstrapArguments

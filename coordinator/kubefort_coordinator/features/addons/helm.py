@@ -1,7 +1,5 @@
 """Run the helm binary, version 3 or 4. Values and credentials reach it only as files in a private directory."""
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import shutil

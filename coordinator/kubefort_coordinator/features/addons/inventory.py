@@ -4,8 +4,6 @@ The record lists every object that an add-on may have created. The object itself
 annotation CREATED, or Helm's annotations name one of the add-ons' releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Install an add-on's manifests with server-side apply."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What the last checks have seen of the add-ons, and of Kubefort's own Kubernetes objects."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kubefort.model.reports.health import Finding

@@ -1,7 +1,5 @@
 """The operations that change the add-ons to a new list, and that recreate their deleted objects."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar

@@ -3,8 +3,6 @@
 Only an object that the cluster is known to have had can be missing, so an adopted cluster gets none that it lacked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

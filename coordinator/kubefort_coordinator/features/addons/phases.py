@@ -1,7 +1,5 @@
 """Phases that install and prune the add-ons of the cluster settings."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from typing import ClassVar, NamedTuple

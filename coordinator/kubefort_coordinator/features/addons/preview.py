@@ -1,7 +1,5 @@
 """List the hooks, deletions and replaced secrets of a change of the add-ons. Nothing is changed."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import zlib

@@ -1,7 +1,5 @@
 """Remove the add-ons that are no longer listed, and the objects that a listed one no longer has."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Check the workloads that Kubefort installs through the Kubernetes API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from dataclasses import dataclass, replace

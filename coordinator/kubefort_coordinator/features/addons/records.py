@@ -1,7 +1,5 @@
 """The stored record of what an add-on has installed."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kubefort.model.document import Document

@@ -1,7 +1,5 @@
 """Read and edit Helm's records: one Secret per revision, with the release as JSON, compressed and in base64."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

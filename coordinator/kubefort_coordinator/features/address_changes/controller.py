@@ -3,8 +3,6 @@
 This is not an operation, because any operation, such as a reboot, may be waiting for the host.
 """
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 from typing import NamedTuple

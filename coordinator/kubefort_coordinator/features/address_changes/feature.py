@@ -1,7 +1,5 @@
 """What address changes add to the core."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.address_changes import controller, relocate, set_address
 

@@ -9,8 +9,6 @@ address, the record has `previous_addresses`.
 An operator's command, a new address at boot and the move of a whole cluster differ only in who decides, and when.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain
 

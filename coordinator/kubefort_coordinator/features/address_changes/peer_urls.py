@@ -11,8 +11,6 @@ A parked member stays in the quorum, because it connects to all others. Only one
 from the records and the member list alone, so any coordinator can take the next one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

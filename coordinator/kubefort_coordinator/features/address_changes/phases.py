@@ -1,7 +1,5 @@
 """Make what is stored inside the cluster follow the new addresses of hosts; see `host_addresses`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import ClassVar

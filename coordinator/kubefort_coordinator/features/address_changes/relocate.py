@@ -4,8 +4,6 @@ All addresses change in one transaction. etcd keeps its members and its data: th
 until etcd has quorum again and has learned the new ones.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

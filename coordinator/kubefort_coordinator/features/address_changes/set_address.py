@@ -4,8 +4,6 @@ Hosts that have lost their address are out of service, and may have each other's
 The others still work, and switch in a rollout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar

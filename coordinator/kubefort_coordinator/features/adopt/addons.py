@@ -1,7 +1,5 @@
 """Find the owner's edits of kube-proxy and CoreDNS that Kubefort would overwrite when it next applies them."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

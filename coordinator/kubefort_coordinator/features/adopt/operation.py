@@ -1,7 +1,5 @@
 """The adopt operation: take over a kubeadm cluster, keeping its CAs, etcd data and running pods."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ tell which settings it sets. A setting that is not in `written` stays as it is. 
 as a whole. A complete file sets every setting (see `omissions`).
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Sequence

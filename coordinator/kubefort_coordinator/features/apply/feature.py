@@ -1,7 +1,5 @@
 """What `kfctl apply` adds to the core."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

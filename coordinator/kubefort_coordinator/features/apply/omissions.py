@@ -1,7 +1,5 @@
 """What a cluster.yaml removes, and what stays although the file lacks it. Pure. See kubefort.config.complete."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Plan `kfctl apply`: validate the file, compare it with the cluster, and check every resulting operation."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Plan the upgrades for a new `kubernetesVersion` in cluster.yaml, and their place among the other changes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from kubefort.errors import InvalidInput, Refused

@@ -5,8 +5,6 @@ the value of an environment variable, gets a reference of the same form: a keyed
 tested. It is valid for as long as the cluster has that value.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Back up a cluster on its coordinator's host, and restore the coordinator. `backup_file` has the format."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

@@ -3,8 +3,6 @@
 A backup leaves a receipt in the coordinator's directory: a digest of each thing that cannot be recreated.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from pathlib import Path

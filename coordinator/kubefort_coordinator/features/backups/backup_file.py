@@ -5,8 +5,6 @@ coordinator's state and keys, including the snapshot key, and is encrypted with 
 is held in memory. All functions block.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import io

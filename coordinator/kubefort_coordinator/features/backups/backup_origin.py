@@ -5,8 +5,6 @@ backup with the key behind a trusted CA certificate hash was therefore written b
 with the key would prove no more. The certificates in a backup prove nothing, because they are public.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Mapping

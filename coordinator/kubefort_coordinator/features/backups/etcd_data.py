@@ -9,8 +9,6 @@ If the coordinator's state was rolled back with etcd, as by the snapshot of a vi
 Only the snapshots that were saved since can then tell: see `compare_uploads` and `notice_copies`.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

@@ -1,7 +1,5 @@
 """What snapshots and backups add to the core."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack

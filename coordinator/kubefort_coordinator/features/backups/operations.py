@@ -1,7 +1,5 @@
 """Operations that save, verify, fetch and delete etcd snapshots, and that rotate their encryption key."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

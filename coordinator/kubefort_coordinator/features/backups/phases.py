@@ -1,7 +1,5 @@
 """Phases that save, verify, replicate and delete etcd snapshots."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The stored record of an etcd snapshot."""
 
-from __future__ import annotations
-
 from kubefort.errors import Refused
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.reports.overview import SnapshotOverview

@@ -4,8 +4,6 @@ A snapshot without a name of its own is called SERIES-TIME, and only newer snaps
 The rule reads names only, so it also covers snapshots that a coordinator restored from an older backup does not know.
 """
 
-from __future__ import annotations
-
 import calendar
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Access a directory in an S3-compatible bucket. Only this module imports minio, and only on first use."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import configparser

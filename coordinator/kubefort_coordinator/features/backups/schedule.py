@@ -1,7 +1,5 @@
 """Decide when a snapshot or a backup is saved."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kubefort.model.document import Document

@@ -4,8 +4,6 @@ The file is a bbolt database (go.etcd.io/bbolt, internal/common/page.go). Its bu
 mvccpb.KeyValue. Searching the raw bytes would also find deleted values, and text that any user put into a ConfigMap.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Save etcd snapshots durably, and verify them with a test restore."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

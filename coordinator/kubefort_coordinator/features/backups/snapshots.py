@@ -1,7 +1,5 @@
 """The coordinator's etcd snapshots. Each is verified by a test restore, then compressed, encrypted and recorded."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,8 +5,6 @@ snapshot cannot be forged, because the public key that encrypts it never leaves 
 `backup_origin`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """What the retention of bundles adds to the core."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kubefort_coordinator.core.context import Coordinator

@@ -1,7 +1,5 @@
 """Delete the bundles that `rules` does not keep: first on the leader, and then on each follower."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from pathlib import Path

@@ -3,8 +3,6 @@
 An etcd snapshot keeps no bundle: its restore uses the etcd that the cluster runs now, and changes no version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal

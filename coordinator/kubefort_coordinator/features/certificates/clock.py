@@ -1,7 +1,5 @@
 """Undo what a clock that was ahead has left behind, once it is corrected (docs/recovery/wrong-clock.md)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """What renewals and rotations add to the core."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 from kubefort.model.reports.health import Finding

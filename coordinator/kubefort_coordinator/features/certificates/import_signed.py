@@ -1,7 +1,5 @@
 """The operation that imports certificates signed by an external CA. Requesters receive them on their next retry."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Phases that remove earlier keys from the API objects: in a key rotation, and again after an etcd restore."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import ClassVar

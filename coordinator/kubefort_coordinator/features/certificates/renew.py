@@ -1,7 +1,5 @@
 """The renew operation: reissue certificates before they expire, one host at a time."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ There are three steps, each a rollout: accept the new keys, use them, and drop t
 no rotation is in progress, which happens if the rotation ended before its journal was updated.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar

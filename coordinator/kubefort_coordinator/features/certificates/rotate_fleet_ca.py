@@ -8,8 +8,6 @@ The server certificate changes last, so that a client that knows only the old CA
 in between works for any length of time, so the operation can be aborted anywhere.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

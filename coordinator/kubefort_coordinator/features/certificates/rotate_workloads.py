@@ -1,7 +1,5 @@
 """Phases that update workloads and API objects between the steps of a key rotation."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import AsyncIterator

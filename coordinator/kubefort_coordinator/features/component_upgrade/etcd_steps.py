@@ -1,7 +1,5 @@
 """Work out the versions that etcd passes through in an upgrade of Kubernetes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from kubefort.errors import Refused

@@ -1,7 +1,5 @@
 """What the upgrade of one component adds to the core."""
 
-from __future__ import annotations
-
 from kubefort.model.operations.operation import UpgradeArguments
 
 from kubefort_coordinator.core import hooks

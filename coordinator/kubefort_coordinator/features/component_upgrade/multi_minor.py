@@ -1,7 +1,5 @@
 """Plan an upgrade as a queue: one upgrade for each minor version, each after the upgrades of etcd that it needs."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

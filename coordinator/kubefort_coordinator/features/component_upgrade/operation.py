@@ -1,7 +1,5 @@
 """The operation that upgrades only etcd, the kubelet or containerd, with the rollout and health gates of an upgrade."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Put back the Node of a running host after it was deleted. Otherwise Kubernetes deletes its pods within a minute."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """What the repair of deleted Nodes adds to the core."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.deleted_nodes import controller
 

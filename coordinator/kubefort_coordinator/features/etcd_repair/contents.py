@@ -8,8 +8,6 @@ estimated from its number of keys, and from the values next to it. Keys have the
     /kubefort/..., /kubefort-marker/...        the coordinator state, and the marks of the data's age
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

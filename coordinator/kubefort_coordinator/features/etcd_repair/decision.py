@@ -1,7 +1,5 @@
 """Decide when to repair etcd automatically, based on agent reports. The phases confirm with etcd before they act."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kubefort.findings import ETCD_DATA_WATCHER, ETCD_OLD_DATA_LIMIT, WATCHER_FAILED

@@ -1,7 +1,5 @@
 """The defragment operation: compact etcd, defragment one member at a time, and clear the NOSPACE alarm."""
 
-from __future__ import annotations
-
 from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
 
 from kubefort_coordinator.core.context import Coordinator

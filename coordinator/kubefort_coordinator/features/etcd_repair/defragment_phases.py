@@ -1,7 +1,5 @@
 """Phases that free space in etcd. A member whose only error is the NOSPACE alarm counts as healthy here."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Ask each etcd member for its status, for operators. This also works without a quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """What the repair of etcd adds to the core."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any

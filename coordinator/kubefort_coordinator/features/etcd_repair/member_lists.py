@@ -1,7 +1,5 @@
 """Compare the member list of each etcd member with the others' lists and with the hosts, for `kfctl doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """The rebuild operation: recreate an etcd member whose data is lost or corrupt from the other members."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

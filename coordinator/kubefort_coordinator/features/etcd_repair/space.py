@@ -1,7 +1,5 @@
 """Report an etcd database that is full or nearly so: what fills it, and the one command that makes space."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A sign is cheap and often wrong, so only the check decides. Each sign starts one check: an idle cluster starts no pods.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Hashable, Mapping

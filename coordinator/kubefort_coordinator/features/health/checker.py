@@ -3,8 +3,6 @@
 Nothing is ever assumed to be fine: what has not answered in time is reported, with its previous result if it has one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Run the checks that go through the Kubernetes API, and weigh the hosts' DNS failures against their result."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Report the aggregated APIs and the admission webhooks that Kubernetes itself knows to be unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

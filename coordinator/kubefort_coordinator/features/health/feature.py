@@ -1,7 +1,5 @@
 """What the health checks add to the core."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any

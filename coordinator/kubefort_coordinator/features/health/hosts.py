@@ -1,7 +1,5 @@
 """Ask agents to check their hosts now, and turn their answers into problems."""
 
-from __future__ import annotations
-
 import asyncio
 import bisect
 import math

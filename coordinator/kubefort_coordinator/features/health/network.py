@@ -1,7 +1,5 @@
 """Check that the cluster has a network plugin, pod CIDRs for more hosts, and something that enforces its policies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

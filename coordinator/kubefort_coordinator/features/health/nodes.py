@@ -1,7 +1,5 @@
 """Report what Kubernetes says about the Nodes: that they are not Ready, are under pressure, or accept no pods."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Answer GetOverview with the health checks that the caller asks for."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

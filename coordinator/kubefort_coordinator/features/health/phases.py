@@ -1,7 +1,5 @@
 """The phases that end `init` and `join`: wait until the add-ons run, DNS and Services respond, and pods work."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Find the running pods that could not be recreated, for `kfctl doctor`."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """Warn if the loss of one host would stop cluster DNS, for `kfctl doctor`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from kubefort import findings

@@ -1,7 +1,5 @@
 """Report the hosts that an aborted operation has left half joined, half removed, or without their etcd member."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

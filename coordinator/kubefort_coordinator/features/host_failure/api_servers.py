@@ -5,8 +5,6 @@ Endpoints and EndpointSlice from all keys (pkg/controlplane/reconcilers). So the
 is alive returns by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections.abc import Collection

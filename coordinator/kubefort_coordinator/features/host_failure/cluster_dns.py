@@ -4,8 +4,6 @@ To move a pod, the controller takes it out of its ReplicaSet, which starts anoth
 one is ready, and is put back if that never happens. Only the pod's labels record this, so any leader can continue.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from math import inf

@@ -7,8 +7,6 @@ Nothing is stored, and nothing is undone here: a kubelet that is alive marks its
 adds itself again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

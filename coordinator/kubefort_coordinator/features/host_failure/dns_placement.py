@@ -1,7 +1,5 @@
 """Decide how many CoreDNS pods a cluster needs, and which one to move. No I/O; `cluster_dns` acts."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The result is what the EndpointSlice controller writes (k8s.io/endpointslice, po
 manager has nothing to undo. It also corrects any slice whose pod has become ready again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

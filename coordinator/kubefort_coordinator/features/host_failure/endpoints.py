@@ -3,8 +3,6 @@
 A kubelet that is alive writes the true status back within about ten seconds (pkg/kubelet/status, needsReconcile).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence

@@ -1,7 +1,5 @@
 """What the handling of dead hosts adds to the core."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.host_failure import cluster_dns, dead_hosts, node_leases
 

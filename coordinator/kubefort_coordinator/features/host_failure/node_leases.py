@@ -5,8 +5,6 @@ After 40 or 50 seconds without a heartbeat, Kubernetes would take the node's pod
 run. So the coordinator renews the node's Lease through another API server while the agent reports a healthy kubelet.
 """
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from functools import partial
 

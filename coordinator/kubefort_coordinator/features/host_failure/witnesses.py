@@ -1,7 +1,5 @@
 """Ask other hosts whether a host is alive. kubefort_agent.features.power.signs_of_life has the probe that they run."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import zlib

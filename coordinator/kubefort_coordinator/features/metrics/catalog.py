@@ -1,7 +1,5 @@
 """Every metric of Kubefort. docs/reference/metrics.md has the same table, and a test compares the two."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 

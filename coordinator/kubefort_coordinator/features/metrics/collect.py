@@ -3,8 +3,6 @@
 Only memory and local files are read, a batch at a time, so that no step is long or needs much memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -4,8 +4,6 @@ It is the only port of a follower, so it also serves the replica's status to kfc
 A connection carries one request, so every scrape is checked against the current CAs and revocations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http

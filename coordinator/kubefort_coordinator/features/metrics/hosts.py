@@ -1,7 +1,5 @@
 """The samples of one host. A healthy worker has six, and nothing that a host reports can add series without limit."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Container, Iterator
 

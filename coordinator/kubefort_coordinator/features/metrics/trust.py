@@ -1,7 +1,5 @@
 """The TLS settings and the access check of the metrics port. A follower uses its copy of the state for both."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

@@ -4,8 +4,6 @@ A webhook or a policy often applies to only some namespaces or labels, so each w
 A policy may also exempt admins, or admit only controllers, so the request impersonates the controller if that is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import NamedTuple, cast
 

@@ -1,7 +1,5 @@
 """What blocks a drain: the list for a plan, and the check that no pod is evicted that cannot be recreated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The cordon, uncordon and drain operations."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """What the operations on one node add to the core."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 

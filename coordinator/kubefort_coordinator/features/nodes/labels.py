@@ -1,7 +1,5 @@
 """The operation that adds or removes a node's labels and taints, and stores them with its host."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from functools import partial
 from typing import ClassVar

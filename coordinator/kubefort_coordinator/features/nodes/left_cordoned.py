@@ -1,7 +1,5 @@
 """Report the nodes that a stopped operation has cordoned, and that cannot be released yet."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Collection
 

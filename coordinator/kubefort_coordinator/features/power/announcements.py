@@ -1,7 +1,5 @@
 """Store a host's announcement of its own shutdown or reboot, so that its absence is not taken for a failure."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Fence, power on or power cycle missing hosts, if `fencing.enabled` is set. `decision` has the rules."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Decide what to do about a host whose agent is disconnected. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Literal

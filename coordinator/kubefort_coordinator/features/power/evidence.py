@@ -1,7 +1,5 @@
 """Collect the evidence about a missing host, for the controller and again for the operation that switches it off."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """What power control adds to the core."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 

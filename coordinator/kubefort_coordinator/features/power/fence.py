@@ -6,8 +6,6 @@ A host can return at any time, so the taint and each deletion follow a confirmat
 removal, see `returned_hosts`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """What must be true before a host's power is cut, and before a host counts as off."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

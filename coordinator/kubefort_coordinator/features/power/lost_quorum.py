@@ -7,8 +7,6 @@ An operator switches hung members off before a restore. So a host is powered on 
 unreachable, or this host has booted since the last leader, and the BMC has not shown the host on since.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

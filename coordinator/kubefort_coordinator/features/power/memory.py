@@ -1,7 +1,5 @@
 """What this coordinator has observed about BMCs and missing hosts. A new leader observes for itself."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary

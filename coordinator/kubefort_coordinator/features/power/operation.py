@@ -1,7 +1,5 @@
 """The operation that powers a host on or off, or cycles its power. A cycle is: off, confirm, on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ The leader stores the boot ID of each host that can run a coordinator. If a coor
 another one, the host has booted while no coordinator was leading.
 """
 
-from __future__ import annotations
-
 from kubefort.model.document import Document
 from kubefort.model.settings.cluster import CONTROL_PLANE
 

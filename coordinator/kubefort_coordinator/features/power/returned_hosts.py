@@ -1,7 +1,5 @@
 """Notice that a host which was switched off or fenced runs again, and remove its out-of-service taint."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from kubefort.errors import KubefortError

@@ -3,8 +3,6 @@
 No host gets these settings, so the operation does not wait for a dead host.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import ClassVar
 

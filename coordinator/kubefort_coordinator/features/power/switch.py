@@ -1,7 +1,5 @@
 """The only way to a host's BMC. A machine is switched only after the same session has shown whose it is."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """What views show about power: why a host is away, and whether the BMCs work. Nothing here switches a host."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Collection, Iterator, Sequence

@@ -9,8 +9,6 @@ If something else deletes the pod, the controller replaces it without waiting. I
 applies if the new pod fails. A Succeeded pod needs no help, because the controller deletes it at once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field

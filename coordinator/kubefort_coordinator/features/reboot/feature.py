@@ -1,7 +1,5 @@
 """What reboots add to the core."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.reboot import daemon_pods, operation
 from kubefort_coordinator.features.reboot.schedule import due

@@ -7,8 +7,6 @@ Each step is one write to the host's record, so any coordinator can continue. Th
 Repeating it after a resume therefore cannot reboot a host twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial

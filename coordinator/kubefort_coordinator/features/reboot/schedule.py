@@ -4,8 +4,6 @@ Each batch is an operation of its own, so nothing is left running when the windo
 start between two batches.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from kubefort.kubeadm.upgrades import max_unavailable_count

@@ -1,7 +1,5 @@
 """The phases that add and remove subject alternative names of the API server certificates."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """Set or remove the taint that keeps workloads off the control-plane nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The convert operation: change the run mode of components on a running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial

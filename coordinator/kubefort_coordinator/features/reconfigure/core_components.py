@@ -1,7 +1,5 @@
 """Delete kube-proxy or CoreDNS when the settings turn it off."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Work out what a change of settings leads to: the new cluster settings, and the components that restart."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ A rollout cannot do that. While any member has the alarm NOSPACE, every member a
 gate passes. And each member enforces its own quota, so the alarm stays cleared only once all have the new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

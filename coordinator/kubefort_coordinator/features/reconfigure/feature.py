@@ -1,7 +1,5 @@
 """What changes of settings add to the core."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.reconfigure import convert, load_balancer, restart, settings
 

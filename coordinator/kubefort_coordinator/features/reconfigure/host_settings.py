@@ -1,7 +1,5 @@
 """The phases that give hosts new settings, and then record those as the settings of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Mapping

@@ -8,8 +8,6 @@ The settings change in one write, at the switch. From the certificates to the en
 tells `kfctl apply` that a change is unfinished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -4,8 +4,6 @@ Each host's record has its own copy of its pool, which the rollout replaces. So 
 reached keeps what it has, and a change of one pool touches the record of no other host.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple

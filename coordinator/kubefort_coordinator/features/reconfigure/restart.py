@@ -1,7 +1,5 @@
 """The restart operation: a rolling restart of one component."""
 
-from __future__ import annotations
-
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.run_modes import require_run_mode, run_modes
 from kubefort.model.operations.operation import RestartArguments

@@ -7,8 +7,6 @@ Until the settings are recorded, each host that has them carries them in its own
 phases that change hosts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial

@@ -8,8 +8,6 @@ packets from it, and with "send" they also route pod traffic through it.
 So the tunnel carries all traffic while only some hosts announce, and no host sends to one that has no device.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """Check a change of settings before the configure operation starts."""
 
-from __future__ import annotations
-
 import msgspec
 from kubefort.config import file_probe
 from kubefort.config.components import address_problems

@@ -1,7 +1,5 @@
 """Leader election in etcd. The leader's token is stored under a key that expires with its lease."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

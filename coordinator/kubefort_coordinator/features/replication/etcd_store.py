@@ -11,8 +11,6 @@ can read them, and a thread appends all that have accumulated as one entry. Only
 the file. If an entry fails, the store accepts nothing more, and closing it discards the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import lzma

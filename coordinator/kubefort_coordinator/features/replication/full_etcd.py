@@ -6,8 +6,6 @@ space only there, and any member whose coordinator is down. The last one clears 
 If the current objects leave no headroom, the alarm stays until an operator runs `kfctl etcd defrag --quota`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import time

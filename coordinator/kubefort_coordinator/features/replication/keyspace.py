@@ -1,7 +1,5 @@
 """Conditional writes and leases under one etcd key prefix. Calls block, so the event loop uses `in_thread`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor

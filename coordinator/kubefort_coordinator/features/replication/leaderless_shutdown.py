@@ -4,8 +4,6 @@ On the request of root on its host, a replica serves from a scratch copy of its 
 but accepts only `kfctl shutdown`, sends no spec, and discards whatever it writes. No other replica campaigns meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import tempfile

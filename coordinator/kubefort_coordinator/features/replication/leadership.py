@@ -7,8 +7,6 @@ A self-upgrade and an etcd restore go to standalone and back by themselves (see 
 Only the serving coordinator listens on the ports. Agents and kfctl try every address.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

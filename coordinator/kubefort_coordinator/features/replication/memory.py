@@ -1,7 +1,5 @@
 """What the serving coordinator asks of the main loop in `leadership`."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 

@@ -4,8 +4,6 @@ Calls block, so the event loop makes them with `in_thread`. Key files are replic
 agent downloads bundles and snapshots.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

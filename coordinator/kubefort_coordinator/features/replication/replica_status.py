@@ -1,7 +1,5 @@
 """Describe a coordinator's copy of the state to a host that has found no leader."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 This is no operation, so it holds up and refuses none. It takes no step while one runs, except for a worker's join.
 """
 
-from __future__ import annotations
-
 from kubefort.errors import KubefortError
 from kubefort.model.hosts.coordinators import MIN_CONTROL_PLANES, notice
 

@@ -1,7 +1,5 @@
 """The store operation: switch between one coordinator (SQLite) and one on each control-plane host (etcd)."""
 
-from __future__ import annotations
-
 from kubefort.errors import Refused
 from kubefort.model.hosts.coordinators import MIN_CONTROL_PLANES
 from kubefort.model.operations.operation import StoreArguments

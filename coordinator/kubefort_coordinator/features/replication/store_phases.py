@@ -1,7 +1,5 @@
 """Phases that move the coordinator state into or out of etcd."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

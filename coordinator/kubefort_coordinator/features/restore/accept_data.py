@@ -1,7 +1,5 @@
 """The accept-etcd-data operation: continue with the older or other data that etcd has come back with."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

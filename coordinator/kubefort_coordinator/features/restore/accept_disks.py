@@ -1,7 +1,5 @@
 """The accept-data operation: let a host go on with the disks that it has now, although data is missing from them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -3,8 +3,6 @@
 `prepare` journals it in the state from a backup, after it has replaced the lost hosts with the new one.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from typing import ClassVar

@@ -1,7 +1,5 @@
 """The confirm-restore operation: root accepts the state from a backup, and the operators and hosts that it has."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

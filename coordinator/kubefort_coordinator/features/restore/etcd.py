@@ -1,7 +1,5 @@
 """The restore operation: restore etcd after a permanent loss of quorum, then rejoin the control-plane hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What restores add to the core."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The force-sync operation: make a diverged host match the coordinator state that was restored from a backup."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -4,8 +4,6 @@ A host has the private key of its active version only, but the public parts of b
 digests in its spec say which file belongs to which version, also if the host has not fetched the newest file yet.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import re

@@ -4,8 +4,6 @@ These are the keys, the versions of Kubernetes and etcd, the etcd memberships an
 after an operator has seen who has access: the backup may trust a host that was revoked since.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass

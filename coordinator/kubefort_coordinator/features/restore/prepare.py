@@ -3,8 +3,6 @@
 Everything happens in a directory of its own, which no coordinator uses until `kfctl restore` renames it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import shutil

@@ -1,7 +1,5 @@
 """What the self-upgrade adds to the core."""
 
-from __future__ import annotations
-
 from contextlib import AsyncExitStack
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The self-upgrade operation: replace Kubefort's packages, the coordinator's first. Kubernetes keeps running."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from pathlib import Path

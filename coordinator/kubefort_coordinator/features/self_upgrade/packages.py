@@ -1,7 +1,5 @@
 """Store Kubefort's own packages for self-upgrades, in one directory per version."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Collection, Iterable, Sequence

@@ -4,8 +4,6 @@ An address is recorded twice: in the coordinator's state and in the Service's st
 older backup, so a Service keeps an address that is in both, then one that is in its status, then one that is recorded.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

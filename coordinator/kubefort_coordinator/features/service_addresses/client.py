@@ -1,7 +1,5 @@
 """What a load balancer reads from Services, EndpointSlices and Nodes, and what it writes. Authors are not trusted."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import time

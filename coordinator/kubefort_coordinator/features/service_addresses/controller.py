@@ -4,8 +4,6 @@ Deciding uses only the watched copies, and writing to the API is a separate task
 withdraws an address nor delays the move before a drain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

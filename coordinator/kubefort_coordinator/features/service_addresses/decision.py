@@ -1,7 +1,5 @@
 """Decide on the addresses and their nodes, store the result, and publish it to the nodes that it concerns."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What Service addresses add to the core."""
 
-from __future__ import annotations
-
 from kubefort.model.operations.operation import BootstrapArguments
 from kubefort.model.reports.overview import Overview
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Who holds the Service addresses according to the hosts, what is wrong with them, and the move before a drain."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """When the key of the Service advertisements must be rotated."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks.host_health import not_converged

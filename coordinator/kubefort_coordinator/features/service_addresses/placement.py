@@ -8,8 +8,6 @@ An address of a BGP pool has several announcers instead, in as many racks as pos
 connections, so they change only if one is no longer eligible, or if that adds a node or evens out the racks.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import zlib

@@ -1,7 +1,5 @@
 """The operation that turns on, changes or turns off the pool of Service addresses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import ClassVar

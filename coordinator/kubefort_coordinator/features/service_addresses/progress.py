@@ -1,7 +1,5 @@
 """What the controller of Service addresses has last decided. It is kept in memory, because each pass rebuilds it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

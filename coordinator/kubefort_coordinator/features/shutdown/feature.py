@@ -1,7 +1,5 @@
 """What the shutdown of the cluster adds to the core."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 

@@ -5,8 +5,6 @@ The runner does not execute these phases, because a shutdown is unlike any opera
 or for another operation, no phase can fail it, and it must not be resumed after the boot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import abstractmethod

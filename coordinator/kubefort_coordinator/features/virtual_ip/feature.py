@@ -1,7 +1,5 @@
 """What the operations on the virtual IP add to the core."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.virtual_ip import move, rotate_key
 from kubefort_coordinator.features.virtual_ip.rotate_key import due

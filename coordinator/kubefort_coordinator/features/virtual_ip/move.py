@@ -1,7 +1,5 @@
 """The operation that moves the virtual IP to another host without downtime."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

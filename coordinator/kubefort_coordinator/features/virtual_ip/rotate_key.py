@@ -5,8 +5,6 @@
 All hosts finish each step before the next one begins, so that no host rejects the advertisements of another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import ClassVar

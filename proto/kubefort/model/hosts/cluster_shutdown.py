@@ -4,8 +4,6 @@ Every host takes the same steps. It begins one when the coordinator says so, or 
 is up. The coordinator therefore only makes a shutdown faster. All times are relative, so no wall clock matters.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from pathlib import Path

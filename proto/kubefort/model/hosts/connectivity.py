@@ -1,7 +1,5 @@
 """What the coordinator and the agents say to each other in a connectivity check (docs/concepts/connectivity.md)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, get_args
 
 from kubefort.model.bounds import Limit, Word

@@ -1,7 +1,5 @@
 """What several coordinators share: coordinators.json, which the agent writes, and the status of each."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated

@@ -1,7 +1,5 @@
 """A directory whose disk is missing, as a host reports it. See kubefort.disks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Queries for component logs, and the lines that they return."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from kubefort.model.bounds import Limit

@@ -1,7 +1,5 @@
 """NodeSpec: the desired state of one host, sent by the coordinator and stored by the agent."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

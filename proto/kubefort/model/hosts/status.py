@@ -1,7 +1,5 @@
 """What an agent reports: NodeStatus, events and preflight results."""
 
-from __future__ import annotations
-
 import enum
 import ipaddress
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """What a host contributes to a support bundle. It travels as a log, with one SupportPart in the text of each line."""
 
-from __future__ import annotations
-
 from kubefort.model.document import Document
 
 COMPONENT = "support-bundle"

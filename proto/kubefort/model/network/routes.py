@@ -1,7 +1,5 @@
 """The route table of the routed pod network, which is the same for all hosts, and the updates that keep it current."""
 
-from __future__ import annotations
-
 import hashlib
 import socket
 import zlib

@@ -1,7 +1,5 @@
 """Addresses for Services of type LoadBalancer: the pools in cluster.yaml, and what a node is told about them."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from typing import NamedTuple

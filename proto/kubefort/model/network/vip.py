@@ -4,8 +4,6 @@ The agent writes a VipFile to /etc/kubefort/vip.json (mode 0600, because it cont
 it changes or on SIGHUP. On its Unix socket, kubefort-vip reads one VipRequest line and writes one VipReply line.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ The agent writes a ServicesFile (mode 0600, because it contains keys) and a Forw
 when it changes. On a Unix socket of its own, it answers the VipRequest "status" with a ServicesReply.
 """
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from pathlib import Path

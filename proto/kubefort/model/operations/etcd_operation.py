@@ -1,7 +1,5 @@
 """The arguments of the operations on etcd and its snapshots."""
 
-from __future__ import annotations
-
 from kubefort.model.document import Document
 
 JOIN_PHASE = "join-etcd"

@@ -1,7 +1,5 @@
 """The arguments of each kind of operation, and the operation state that kfctl receives."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Literal
 

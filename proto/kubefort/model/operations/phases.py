@@ -1,7 +1,5 @@
 """Keep work on an operation's phases small: a rollout has several phases for each host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Why a host is away, and the arguments of the operations `node-power` and `node-fence`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from kubefort.model.document import Document

@@ -1,7 +1,5 @@
 """The arguments of a rolling reboot, and the rule that keeps the schedule from repeating a failure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kubefort.model.operations.operation import DrainSettings, GateSettings, OperationState, RolloutOptions

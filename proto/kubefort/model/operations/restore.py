@@ -1,7 +1,5 @@
 """What `kfctl restore` asks of `kubefort-coordinator`, what it gets back, and the operation."""
 
-from __future__ import annotations
-
 from kubefort.model.document import Document
 from kubefort.model.hosts.coordinators import ReplicaStatus
 from kubefort.model.hosts.spec import NodeSpec

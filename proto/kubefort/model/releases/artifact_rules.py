@@ -3,8 +3,6 @@
 kfctl and the coordinator apply them to a bundle or a release, and the agent applies them again to each NodeSpec.
 """
 
-from __future__ import annotations
-
 import re
 
 from kubefort.model.hosts.spec import Artifact

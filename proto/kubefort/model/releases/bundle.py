@@ -1,7 +1,5 @@
 """Bundles: directories with a manifest and the binaries and images of one Kubernetes version."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 Last checked on 2027-01-01. A version that the tables do not cover gets no warning.
 """
 
-from __future__ import annotations
-
 import datetime
 from typing import Literal, NamedTuple
 

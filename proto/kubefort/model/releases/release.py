@@ -1,7 +1,5 @@
 """Releases: directories with the packages of one version of Kubefort and their SHA256SUMS."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

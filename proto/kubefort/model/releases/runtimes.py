@@ -1,7 +1,5 @@
 """The parts of a container runtime, and the containerd versions that work with each Kubernetes version."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Literal

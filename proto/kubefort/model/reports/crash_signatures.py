@@ -4,8 +4,6 @@ docs/reference/crash-signatures.md lists the same table, and a test keeps the tw
 The etcd data signatures are verified by a test that corrupts real etcd 3.4, 3.5 and 3.6 members.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The members of the etcd cluster, as the coordinator finds them when asked."""
 
-from __future__ import annotations
-
 from kubefort.model.document import Document
 
 

@@ -1,7 +1,5 @@
 """The fix of a finding, as data that a person can read and a script can run."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable, Sequence

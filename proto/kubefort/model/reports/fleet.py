@@ -1,7 +1,5 @@
 """Select the hosts of an overview, so that no caller needs the status of every host."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, get_args
 
 import msgspec

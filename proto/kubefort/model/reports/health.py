@@ -1,7 +1,5 @@
 """Findings, and the results of a health check: of one agent, and of the whole cluster."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from kubefort.model.hosts.status import AgentReport, Check, Condition, Severity

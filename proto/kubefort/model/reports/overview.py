@@ -1,7 +1,5 @@
 """The coordinator's view of the cluster, as returned to `kfctl status`."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from kubefort.model.document import Document

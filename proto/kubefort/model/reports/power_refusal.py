@@ -1,7 +1,5 @@
 """Why the coordinator does not fence or power on a missing host by itself."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from kubefort.model.document import Document

@@ -1,7 +1,5 @@
 """Parse and evaluate label selectors in kubectl's syntax."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ kfctl stores their local files and inline values on the coordinator, and replace
 kubefort.model.settings.host_files). So settings and operations hold no values, which can be secrets.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 

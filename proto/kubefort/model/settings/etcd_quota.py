@@ -1,7 +1,5 @@
 """The quota of etcd's database: how it is set, when it leaves headroom, and how far to raise it. Sizes are bytes."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from kubefort.model.settings.cluster import Cluster, ComponentSettings

@@ -4,8 +4,6 @@ These settings can name files on the operator's machine, such as a password file
 coordinator and replaces its name with a reference, `stored:ID`. So settings, specs and operations hold no secrets.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import PurePosixPath

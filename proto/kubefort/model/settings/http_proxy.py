@@ -1,7 +1,5 @@
 """Which requests go through the cluster's HTTP proxy. The rules are those of Go, and so of containerd. No I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 from collections.abc import Iterable, Mapping

@@ -7,8 +7,6 @@ the old key is no longer trusted. A secret that holds several versions lists the
 Earlier encryption keys are never dropped for reading, because a restored etcd snapshot needs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Literal

@@ -6,8 +6,6 @@ The cluster's settings hold such an entry with its version, so a new version in 
 docs/reference/package.md says where each version was confirmed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import asdict, replace

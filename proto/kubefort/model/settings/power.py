@@ -1,7 +1,5 @@
 """A host's baseboard management controller (BMC), what it reports, and the settings of unattended fencing. No I/O."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Literal, NamedTuple

@@ -7,8 +7,6 @@ The entries before the oldest supported version stay: old guides and configurati
 feature gate in `kubelet` or `kubeProxy` is checked only against this table.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from fnmatch import fnmatchcase
 from typing import NamedTuple

@@ -7,8 +7,6 @@ If the clock is changed, a window still lasts from the first time that the clock
 that it reaches its end. So it opens once a day. If the clock skips a whole window, that opens right after the change.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

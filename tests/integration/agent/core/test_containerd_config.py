@@ -1,7 +1,5 @@
 """Add Kubefort's keys to hosts' configurations, and ask the real containerd 1.6, 1.7 and 2.1 for the result."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The kernel's notifications of changed routes and addresses, in a separate network namespace."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

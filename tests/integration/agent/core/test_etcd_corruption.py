@@ -1,7 +1,5 @@
 """The logs and exit codes of real etcd members with corrupt data match the crash signatures."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Renaming etcd data on a real file system."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

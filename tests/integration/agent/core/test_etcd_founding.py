@@ -1,7 +1,5 @@
 """A real etcd starts from the data that the agent has founded, and never founds a cluster without it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

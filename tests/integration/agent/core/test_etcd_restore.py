@@ -1,7 +1,5 @@
 """Restore real etcd members from a snapshot, from their own data, and from an already restored member."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

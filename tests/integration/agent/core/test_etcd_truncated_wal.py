@@ -1,7 +1,5 @@
 """A real etcd whose WAL is truncated before its first entry, as after a power failure."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import urllib.request

@@ -1,7 +1,5 @@
 """The users' kubeconfig entries: added by kfctl, updated and removed by the agent."""
 
-from __future__ import annotations
-
 import pwd
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """The real haproxy and nginx accept the generated configuration and reload it without dropping clients."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import re

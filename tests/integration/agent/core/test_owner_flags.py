@@ -1,7 +1,5 @@
 """A real kubelet is tried with the flags of the host's owner, before a join and before an upgrade, and never starts."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The redirect of old etcd peer addresses in a separate network namespace, with the real kernel."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

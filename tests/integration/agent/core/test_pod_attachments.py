@@ -1,7 +1,5 @@
 """The agent's part of the connectivity check, and the repair of the pods' bridge, with the real kernel."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """The MTU that pods get from the host's routes (tests/data/hosts/uplink-mtu-1450.txt), with the real kernel."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Which hosts get a direct route and which the tunnel, on real networks that a subnet mask does not describe."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

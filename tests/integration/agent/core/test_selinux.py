@@ -1,7 +1,5 @@
 """SELinux labels, with the real matchpathcon and real extended attributes. tests/e2e/vm loads a policy."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

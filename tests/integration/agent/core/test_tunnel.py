@@ -1,7 +1,5 @@
 """The pod network across subnets, with the real kernel. All hosts filter IPv4 by the strict reverse path."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Routes and packet filter chains in a separate network namespace, with the real kernel."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

@@ -1,7 +1,5 @@
 """kube-proxy's image has nft 1.0.6, which crashes if any table has certain sets from nft 1.1.2 (kubernetes#136786)."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

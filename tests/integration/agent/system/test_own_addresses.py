@@ -1,7 +1,5 @@
 """The address that kfctl chooses and what preflight says about it, with the real kernel in a network namespace."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Remove kube-proxy's rules with the real iptables and nft, in a network namespace."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

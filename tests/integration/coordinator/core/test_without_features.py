@@ -1,7 +1,5 @@
 """The core works with an empty list of features."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Collect the charts and images of add-ons with a real helm, from a chart repository and Debian's docker-registry."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Downloads and S3 requests through the cluster's proxy, to names that only the proxy can reach."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from urllib.parse import urlsplit

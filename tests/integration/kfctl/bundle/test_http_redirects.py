@@ -1,7 +1,5 @@
 """What kfctl's HTTP client and the coordinator's S3 client send after a redirect, and where they stop."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

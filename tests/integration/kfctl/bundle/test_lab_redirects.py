@@ -1,7 +1,5 @@
 """Which redirects the lab follows when it downloads a checksum file."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.lab import LabError, download

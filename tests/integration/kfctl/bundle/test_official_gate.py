@@ -1,7 +1,5 @@
 """The lab's bundles for `make gate SOURCE=official`, from the real kfctl and a local copy of the sites' layout."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Create bundles from Debian's docker-registry: credentials, retries, resumption, digests, names and architectures."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

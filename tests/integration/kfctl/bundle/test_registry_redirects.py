@@ -1,7 +1,5 @@
 """Pull images from Debian's docker-registry through a server that redirects every request, as registry.k8s.io does."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sign with the real openssl and cosign, and verify with kfctl."""
 
-from __future__ import annotations
-
 import base64
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The page of `kfctl dashboard` in headless Chromium, with a fake coordinator. Screenshots go to build/dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

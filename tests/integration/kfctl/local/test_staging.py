@@ -1,7 +1,5 @@
 """Files that the leader cannot read where they are."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Detect an etcd write-ahead log that has no vote, acknowledged entry or snapshot."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

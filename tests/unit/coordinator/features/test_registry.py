@@ -1,7 +1,5 @@
 """The list of features is complete, and no feature hides a name of another."""
 
-from __future__ import annotations
-
 import textwrap
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Listing and revoking operators, and automatic renewal of the operator certificate."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

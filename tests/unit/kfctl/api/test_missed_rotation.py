@@ -1,7 +1,5 @@
 """Root on a coordinator's host keeps its access if kfctl.json missed a rotation of the fleet CA, or has expired."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import shutil

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from kfctl.bundle import kubeadm_source
 from kubefort.errors import InvalidInput

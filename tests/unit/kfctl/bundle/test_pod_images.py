@@ -1,7 +1,5 @@
 """Find the images in Kubernetes objects."""
 
-from __future__ import annotations
-
 import pytest
 from kfctl.bundle.pod_images import find, use_of
 from kubefort.errors import InvalidInput

@@ -1,7 +1,5 @@
 """kfctl apply and kfctl plan -f send the file to the coordinator and show its plan."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

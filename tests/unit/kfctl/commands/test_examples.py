@@ -1,7 +1,5 @@
 """Rules that hold for every kfctl command: summaries, examples, shared flags and dry runs."""
 
-from __future__ import annotations
-
 import json
 import pkgutil
 import shlex

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import click
 from kfctl.cli.rollout_options import drain_options, rollout_options
 from kubefort.model.operations.operation import DrainSettings, RolloutOptions

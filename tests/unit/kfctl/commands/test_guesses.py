@@ -1,7 +1,5 @@
 """Commands that an operator would guess work, or name the one that does."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`status` and `doctor` request a health check, and report its problems in text, JSON and exit code."""
 
-from __future__ import annotations
-
 import json
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """`status`, `nodes` and `doctor` select hosts like kubectl."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The sources of the token of `kfctl join`."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

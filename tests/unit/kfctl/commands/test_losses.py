@@ -1,7 +1,5 @@
 """Every command that drains lists its losses, asks at most once, and sends the answer."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A minor version means its newest patch, in every command that takes a version. The download site is a real server."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

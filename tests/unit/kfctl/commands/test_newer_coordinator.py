@@ -1,7 +1,5 @@
 """kfctl shows the values of enums that only a newer coordinator knows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

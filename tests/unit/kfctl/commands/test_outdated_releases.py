@@ -1,7 +1,5 @@
 """The warnings about a Kubernetes or containerd that is out of support or has a known fault."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """kfctl node power on a host whose coordinators have no leader."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

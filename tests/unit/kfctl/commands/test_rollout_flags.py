@@ -1,7 +1,5 @@
 """Every command that starts a rollout has all of its flags."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from kfctl.cli.rollout_options import rollout_options

@@ -1,7 +1,5 @@
 """What `kfctl shutdown` checks before it sends its request. tests/integration has the shutdown itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.kfctl.cli import Kfctl

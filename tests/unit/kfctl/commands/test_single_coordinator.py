@@ -1,7 +1,5 @@
 """`kfctl doctor` warns about one coordinator."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """The requests and the output of `kfctl upgrade`, `kfctl node` and `kfctl operation pause`."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

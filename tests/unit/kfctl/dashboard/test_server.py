@@ -1,7 +1,5 @@
 """The dashboard's HTTP interface: who gets an answer, what the answer says, and what it costs the coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections import Counter

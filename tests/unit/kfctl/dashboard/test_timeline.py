@@ -1,7 +1,5 @@
 """Where the time of an operation went."""
 
-from __future__ import annotations
-
 from kfctl.dashboard.timeline import summary, timeline
 from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.operations.phases import summarized

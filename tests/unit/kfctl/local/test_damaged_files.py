@@ -1,7 +1,5 @@
 """`kfctl doctor` names each of this host's damaged files that nothing may rebuild, and no other."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kfctl doctor` names each expired certificate of its host, with a fix that needs none of them."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kfctl doctor` names a full disk of its host and what fills it, and offers to delete only what nothing needs."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

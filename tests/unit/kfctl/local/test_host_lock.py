@@ -1,7 +1,5 @@
 """Only one instance of a kfctl command runs on a host at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

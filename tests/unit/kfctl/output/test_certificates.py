@@ -1,7 +1,5 @@
 """`kfctl certs list`, and the findings about certificates."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from kfctl.output.certificates import page, rows

@@ -1,7 +1,5 @@
 """The `-o json` output of every command has the shape in docs/reference/json-output.txt, which scripts rely on."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What `kfctl nodes`, `kfctl doctor` and validation say about reboots."""
 
-from __future__ import annotations
-
 import pytest
 from kfctl.output.status import hosts
 from kubefort.config.validation import validate

@@ -1,7 +1,5 @@
 """Validate `addons`, and read the files that they name."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

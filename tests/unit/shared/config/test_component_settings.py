@@ -1,7 +1,5 @@
 """What cluster.yaml accepts under `components`, and what it rejects because a component could not run with it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

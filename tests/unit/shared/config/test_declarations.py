@@ -1,7 +1,5 @@
 """Each setting is declared once, in kubefort.model.settings.cluster. Everything else follows from the declaration."""
 
-from __future__ import annotations
-
 import ast
 import json
 from collections.abc import Iterator

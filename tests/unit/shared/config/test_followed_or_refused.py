@@ -1,7 +1,5 @@
 """A setting is followed or refused, and no more is refused than the reason needs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Validation of `files`, `registries` and `proxy`, and reading of the files that they name."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The published JSON Schema accepts and rejects the same documents as `kfctl config validate`."""
 
-from __future__ import annotations
-
 import json
 import re
 

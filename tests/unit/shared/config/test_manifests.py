@@ -1,7 +1,5 @@
 """Reading and validating pod network manifests."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

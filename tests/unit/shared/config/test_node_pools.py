@@ -1,7 +1,5 @@
 """Validation of `nodePools`, and what a pool gives to its hosts."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

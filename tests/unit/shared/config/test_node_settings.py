@@ -1,7 +1,5 @@
 """Validate `kubelet` and `kubeProxy`, and the changes that a running host cannot follow."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

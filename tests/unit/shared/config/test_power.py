@@ -1,7 +1,5 @@
 """`hosts[].bmc` and `fencing` in cluster.yaml."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

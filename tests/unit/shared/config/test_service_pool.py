@@ -1,7 +1,5 @@
 """Validation of serviceLoadBalancer."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.config.validation import validate
 from kubefort.model.network.service_addresses import AddressPool, ServiceLoadBalancer, usable_addresses

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import dns_address, endpoint, host_port, local_api, service_address, split_endpoint

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from kubefort.kubeadm.certificates import CA_FILES, Certificate, certificate, certificates
 from kubefort.model.hosts.spec import Node

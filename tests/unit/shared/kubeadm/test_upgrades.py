@@ -1,7 +1,5 @@
 """Version skew rules, upgrade batches and removed flags."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import batches, blocker, max_unavailable_count, sort_key, untested_version_warning

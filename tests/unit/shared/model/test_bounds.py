@@ -1,7 +1,5 @@
 """Whatever a host sends comes out printable, finite and small. Only a malformed identifier is refused."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Client certificates on disk, CA certificate hashes, and gRPC error conversion."""
 
-from __future__ import annotations
-
 import datetime
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A CA signs no weak key, and no CSR with a wrong signature."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Secrets disappear from text, by value and by pattern, and the rest of the text stays."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the election and the wire format together, with a network that is a function call."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One client's connection, relayed to gRPC without decrypting it, and the account that it is charged to."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

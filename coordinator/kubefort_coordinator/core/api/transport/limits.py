@@ -1,7 +1,5 @@
 """What one client may use of the coordinator: connections, calls, bytes and time."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 

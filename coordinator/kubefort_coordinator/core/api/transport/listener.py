@@ -6,8 +6,6 @@ each message, not their sum. So gRPC listens on a private Unix socket, and this 
     silent ──a first byte──▶ waiting ──a free slot──▶ unauthenticated ──a valid certificate──▶ authenticated
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import socket

@@ -1,7 +1,5 @@
 """The interceptor that charges calls and messages to their connection, before any of a request is read."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """A small gRPC client for etcd's cluster and maintenance services (etcd 3.4 and later)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass

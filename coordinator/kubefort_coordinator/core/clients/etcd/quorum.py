@@ -3,8 +3,6 @@
 A cluster of n voting members needs n // 2 + 1 of them for every write, including a membership change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

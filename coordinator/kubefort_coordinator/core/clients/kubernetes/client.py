@@ -4,8 +4,6 @@ ApiError      a server rejected the request (a KubefortError)
 Unavailable   no server responded, or all are temporarily failing; the caller can retry
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import contextlib

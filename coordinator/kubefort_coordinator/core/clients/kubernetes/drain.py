@@ -3,8 +3,6 @@
 As in `kubectl drain`, DaemonSet pods and static pods stay. Finished pods are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kubefort.errors import KubefortError

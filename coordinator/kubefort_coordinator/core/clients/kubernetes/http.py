@@ -5,8 +5,6 @@ on a new one. Connections go to a host's own address, never to the virtual IP, a
 the idle ones itself. This module follows no redirects, and ignores proxies, CAs and credentials in the environment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Apply Kubefort's objects to a cluster, and keep what their owner has set on them."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterable
 

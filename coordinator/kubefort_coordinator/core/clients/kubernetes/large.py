@@ -3,8 +3,6 @@
 A large pod or workload is replaced by its outline: a shortened copy with only the parts that Kubefort reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The API server records who wrote each field last, as a tree whose keys are "f:NA
 a list, and "." for the parent itself (https://kubernetes.io/docs/reference/using-api/server-side-apply/).
 """
 
-from __future__ import annotations
-
 import copy
 import json
 from typing import Any

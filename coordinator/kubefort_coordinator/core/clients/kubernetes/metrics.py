@@ -1,7 +1,5 @@
 """Parse the API server metrics that upgrade checks use, from the Prometheus text format. No I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass

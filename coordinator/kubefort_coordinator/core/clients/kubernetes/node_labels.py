@@ -1,7 +1,5 @@
 """Set node labels, taints, annotations and pod CIDRs as kubeadm does (phases/markcontrolplane, patchnode)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kubefort.model.document import Object

@@ -3,8 +3,6 @@
 The value of the taint marks it as Kubefort's. Kubernetes looks only at its key.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """Find the objects that own pods, and read how many pods they want."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Iterable

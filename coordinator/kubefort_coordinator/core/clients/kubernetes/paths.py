@@ -1,7 +1,5 @@
 """Build API paths. The kinds that Kubefort uses are listed here; the client discovers the others."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from urllib.parse import quote
 

@@ -1,7 +1,5 @@
 """The rules by which the scheduler admits a pod to a node (k8s.io/component-helpers/scheduling/corev1). No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kubefort.model.document import Object

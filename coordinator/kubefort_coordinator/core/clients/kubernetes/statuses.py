@@ -1,7 +1,5 @@
 """Make the `status` of Kubernetes objects safe to show. A kubelet can write any text into that of its Node and pods."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """The volumes of a node: those that are attached to it, and those that no other node can use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from kubefort.model.document import Object

@@ -1,7 +1,5 @@
 """Keep a small copy of a collection up to date by listing it once and then watching it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

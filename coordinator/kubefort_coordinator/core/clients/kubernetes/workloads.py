@@ -1,7 +1,5 @@
 """Check and restart Deployments, StatefulSets and DaemonSets, like `kubectl rollout status` and `restart`."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kubefort.model.document import Object

@@ -1,7 +1,5 @@
 """Change the records of many hosts without blocking the coordinator for the whole time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

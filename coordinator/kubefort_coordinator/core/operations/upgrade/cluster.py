@@ -1,7 +1,5 @@
 """The upgrade operation: a rolling upgrade of Kubernetes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The cluster-wide phases of an upgrade: checks, artifacts, RBAC and completion."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """Read-only compatibility checks that run before a change of Kubernetes version."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -4,8 +4,6 @@ The controller manager keeps its lease when it exits (kubernetes#126640), and so
 stopped first. Until the lease expires, 15 s later, no Service follows its pods, and no pod is replaced.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass, field
 from typing import NamedTuple

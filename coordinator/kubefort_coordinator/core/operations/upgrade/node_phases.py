@@ -4,8 +4,6 @@ The agent decides the order in which components restart (kubefort_agent.desired)
 without the coordinator.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 

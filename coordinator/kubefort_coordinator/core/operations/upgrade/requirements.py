@@ -1,7 +1,5 @@
 """What an upgrade and a rollback both require of a bundle."""
 
-from __future__ import annotations
-
 from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.context import Coordinator

@@ -7,8 +7,6 @@ A rollback does not wait for a host to be healthy first, because the new version
 Nor does it stop at an object that the API server refuses to update: it says what was left undone.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import ClassVar
 

@@ -1,7 +1,5 @@
 """The phase that executes new binaries and images on every host, before anything is drained or stopped."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read and write typed records in the store."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

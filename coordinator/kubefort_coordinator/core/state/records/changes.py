@@ -1,7 +1,5 @@
 """Typed keyword arguments for partial updates of the records. A unit test keeps them equal to the records' fields."""
 
-from __future__ import annotations
-
 from typing import Literal, TypedDict
 
 from kubefort.model.hosts.spec import (

@@ -1,7 +1,5 @@
 """The stored record types: cluster, hosts, tokens, operators, CSRs and operations."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from kubefort.kubeadm import node_pools

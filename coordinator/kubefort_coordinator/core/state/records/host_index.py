@@ -1,7 +1,5 @@
 """The decoded host records, with the indexes that keep a question about one host from reading all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kubefort.kubeadm.addresses import canonical

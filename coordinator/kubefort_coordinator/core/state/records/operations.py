@@ -6,8 +6,6 @@
 A rollout of 5,000 hosts has 10,000 phases, so the start or end of a phase must not rewrite or decode all of them.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from kubefort.model.document import decode, encode

@@ -1,7 +1,5 @@
 """The published specs. The large fields, which most hosts have in common, are stored and kept in memory only once."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The records of a feature. They are replicated and backed up with all others, and deleted with the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

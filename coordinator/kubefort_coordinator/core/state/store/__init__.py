@@ -1,7 +1,5 @@
 """The interface of the coordinator's store, which SQLite and etcd implement."""
 
-from __future__ import annotations
-
 from contextlib import AbstractContextManager
 from typing import Protocol
 

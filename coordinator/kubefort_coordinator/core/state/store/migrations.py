@@ -3,8 +3,6 @@
 The version is a document in the store, so it travels with the etcd log and with every backup.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from kubefort import __version__

@@ -1,7 +1,5 @@
 """The SQLite store: one file in WAL mode, with every commit synced to disk."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import sqlite3

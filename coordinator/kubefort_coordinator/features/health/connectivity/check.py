@@ -9,8 +9,6 @@ A step that does not work has a fault of one of three kinds: "failed" if there i
 "slow" if time ran out without such evidence, and "refused" if a policy or a limit did not allow the step.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -1,7 +1,5 @@
 """The phases around a batch that require its pods to work afterwards as well as they did before."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar

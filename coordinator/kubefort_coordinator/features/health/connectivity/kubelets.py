@@ -1,7 +1,5 @@
 """The step "kubelet": each API server sends a request to a node's kubelet, as it does for `kubectl logs`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Create and delete the objects of a connectivity check, and explain a pod that does not start."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection

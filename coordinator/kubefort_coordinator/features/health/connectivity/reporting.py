@@ -1,7 +1,5 @@
 """Put the results of connectivity checks into words: one finding for each fault, with all nodes that have it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kubefort import findings

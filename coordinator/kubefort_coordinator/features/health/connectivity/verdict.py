@@ -1,7 +1,5 @@
 """Decide from the agents' answers which steps work on which node. No I/O."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

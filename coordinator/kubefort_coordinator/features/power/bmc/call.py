@@ -1,7 +1,5 @@
 """One call to a BMC, in a child process that gets the credentials on its standard input."""
 
-from __future__ import annotations
-
 import sys
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The child process of one call: read a BmcRequest on standard input, and print a PowerReading."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

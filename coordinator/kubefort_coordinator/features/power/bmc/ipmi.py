@@ -4,8 +4,6 @@ pyghmi's `Command` is not used. It loads vendor plugins, which may log in over H
 package does not have.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 from uuid import UUID

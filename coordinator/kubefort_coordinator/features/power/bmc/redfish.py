@@ -3,8 +3,6 @@
 Each request carries the password (basic authentication), so a killed process leaves no session open on the BMC.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import ssl

@@ -1,7 +1,5 @@
 """The real BIRD, with the configuration that the agent writes, against real FRR."""
 
-from __future__ import annotations
-
 import json
 import signal
 import sys

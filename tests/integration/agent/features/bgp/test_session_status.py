@@ -1,7 +1,5 @@
 """What the agent reports about the real BIRD, with real FRR as its peer."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Hosts with two uplinks, an address on lo, or a routed peer: the real kernel, BIRD 2 and 3, and FRR."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

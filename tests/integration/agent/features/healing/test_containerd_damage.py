@@ -1,7 +1,5 @@
 """Damage what a real containerd keeps on disk, and let the agent heal it. Containers are records without a process."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import json

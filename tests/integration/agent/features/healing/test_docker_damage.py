@@ -1,7 +1,5 @@
 """Damage what a real Docker keeps on disk, and let the agent heal it. The daemon has a network namespace of its own."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Leaked pod addresses are released, with real network namespaces and the lock that host-local takes."""
 
-from __future__ import annotations
-
 import fcntl
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The agent's on-demand health check, against real sockets on loopback addresses."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """What the health check says about the tunnel, with the agent's own tunnel and a real router."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

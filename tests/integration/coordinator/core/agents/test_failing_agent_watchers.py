@@ -1,7 +1,5 @@
 """No watcher's failure stops the real agent (promise 11)."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import threading

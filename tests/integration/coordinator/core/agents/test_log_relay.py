@@ -1,7 +1,5 @@
 """Test relaying logs from a real agent through a real coordinator, to fast, slow and disconnecting readers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What the agents of a large fleet cost at rest and when they all connect, with the real link and listener."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

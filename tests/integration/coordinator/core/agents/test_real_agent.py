@@ -1,7 +1,5 @@
 """Test the real agent against the real coordinator, with the host's files in a temporary directory."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import shutil

@@ -1,7 +1,5 @@
 """Test pausing etcd traffic during a leader transfer, with a real agent and coordinator but no packet filter."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

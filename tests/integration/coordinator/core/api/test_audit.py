@@ -1,7 +1,5 @@
 """The audit log of a real coordinator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every RPC is called by every kind of caller over real TLS, and the result is compared with the expected access."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import time

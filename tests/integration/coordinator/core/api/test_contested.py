@@ -1,7 +1,5 @@
 """Two live users of a host's key are an error, and one agent that comes back is not."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import AsyncIterator

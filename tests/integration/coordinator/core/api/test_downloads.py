@@ -1,7 +1,5 @@
 """Many hosts join and download at once, with the agent's real downloader, real streams and a fake API server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Enrolment and access rules, over real TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A hostile host against a real coordinator: what it sends is validated, bounded, paced and attributed to it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

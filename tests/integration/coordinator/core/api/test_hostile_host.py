@@ -1,7 +1,5 @@
 """A host, or the holder of a join token, cannot decide what only an operator may decide. TLS and gRPC are real."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

@@ -1,7 +1,5 @@
 """The limits on connections, calls, bytes and time, against a real coordinator with real TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

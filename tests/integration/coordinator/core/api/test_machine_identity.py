@@ -1,7 +1,5 @@
 """The coordinator detects a cloned host, a changed machine-id and a restored disk, and says how to fix them."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kubefort.model.hosts.status import Event

@@ -1,7 +1,5 @@
 """Viewers, operators and hosts learn no secret, neither from a message nor from what is hidden in it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

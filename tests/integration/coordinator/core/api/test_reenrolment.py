@@ -1,7 +1,5 @@
 """A host whose client certificate expired or was revoked can re-enrol with a token. No other host can replace it."""
 
-from __future__ import annotations
-
 import datetime
 
 import grpc.aio

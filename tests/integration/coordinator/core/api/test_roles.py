@@ -1,7 +1,5 @@
 """What viewers, operators and admins can do and see, over real TLS."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

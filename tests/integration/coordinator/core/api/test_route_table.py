@@ -1,7 +1,5 @@
 """Test which pod routes agents get on their stream, and when."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

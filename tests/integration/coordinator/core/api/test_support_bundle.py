@@ -1,7 +1,5 @@
 """Plant secrets everywhere in a real coordinator and on a real agent's host, and find none in the support bundle."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

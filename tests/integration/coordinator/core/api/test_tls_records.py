@@ -1,7 +1,5 @@
 """With `grpc.tsi.max_frame_size`, gRPC 1.85 corrupts the stream if a write fills its last TLS record exactly."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Any

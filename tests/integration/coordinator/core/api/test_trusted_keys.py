@@ -1,7 +1,5 @@
 """Set, change and remove trustedKeys with `apply`, on a real coordinator."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

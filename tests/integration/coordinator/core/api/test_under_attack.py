@@ -1,7 +1,5 @@
 """The whole attacker against a coordinator process, without a lab. tests/bench/hostile.py adds a real upgrade."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Follow docs/tasks/user-access.md with a real coordinator, API server, kubectl and OIDC provider."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Pausing a host: its agent acknowledges the pause, and operations that need the host fail instead of waiting."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc.aio

@@ -1,7 +1,5 @@
 """Test EtcdClient against real etcd members on loopback."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test that real etcd members stay one cluster while they go through a CA rotation one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

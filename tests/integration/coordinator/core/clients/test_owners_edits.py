@@ -1,7 +1,5 @@
 """An upgrade and a rollback keep what the owner has set on kube-proxy and CoreDNS. The API server is real."""
 
-from __future__ import annotations
-
 import copy
 from collections.abc import AsyncIterator
 from typing import Any

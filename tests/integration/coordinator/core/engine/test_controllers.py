@@ -1,7 +1,5 @@
 """No controller's failure ends the coordinator or other background work, and one that lasts is reported."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

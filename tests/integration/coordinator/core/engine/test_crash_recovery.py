@@ -1,7 +1,5 @@
 """The coordinator is killed at every journal entry of an operation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

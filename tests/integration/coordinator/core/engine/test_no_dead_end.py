@@ -1,7 +1,5 @@
 """What an earlier or a waiting operation has left behind does not decide what happens next."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """`kfctl apply` and a multi-minor upgrade finish without kfctl. kfctl is a real process, and agents are fakes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The coordinator keeps answering while a request waits for a subprocess or for a new key."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable

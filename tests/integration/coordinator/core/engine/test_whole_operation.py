@@ -1,7 +1,5 @@
 """The overview summarizes a large operation, and a client can fetch all of it."""
 
-from __future__ import annotations
-
 from kfctl.api.client import Client
 from kfctl.api.credentials import Operator
 from kubefort.model.operations.operation import OperationState, PhaseState

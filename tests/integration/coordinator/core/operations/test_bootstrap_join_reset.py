@@ -1,7 +1,5 @@
 """Bootstrap and join, with real streams and fake etcd and API servers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc.aio

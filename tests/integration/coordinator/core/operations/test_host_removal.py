@@ -1,7 +1,5 @@
 """Hosts that are reset, go offline, or return without their data."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

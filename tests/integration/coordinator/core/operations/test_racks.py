@@ -1,7 +1,5 @@
 """A cluster over three subnets without a virtual IP, with simulated hosts."""
 
-from __future__ import annotations
-
 from kubefort.kubeadm.certificates import certificate
 from kubefort.model.settings.cluster import ComponentSettings, HostEntry
 

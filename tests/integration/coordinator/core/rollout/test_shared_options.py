@@ -1,7 +1,5 @@
 """The operations that can be repairs obey the same rollout options. For the others, see operations/upgrade."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

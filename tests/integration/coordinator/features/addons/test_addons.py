@@ -1,7 +1,5 @@
 """Install, change, prune and repair add-ons with a real API server, etcd and helm. No controllers or nodes run."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Install add-ons by name with a real API server and helm. Small charts of our own stand in for upstream's releases."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Choose add-ons by name on simulated hosts, with real streams. The bundle has no helm, so no chart is fetched."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.hosts.status import Check

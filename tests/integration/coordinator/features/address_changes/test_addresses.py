@@ -1,7 +1,5 @@
 """New addresses: planned, found at boot, and for all hosts at once. etcd and the API are fakes."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

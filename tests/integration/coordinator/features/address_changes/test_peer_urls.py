@@ -1,7 +1,5 @@
 """Three real etcd members, each in a network namespace, exchange their addresses. The redirects are the agent's."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

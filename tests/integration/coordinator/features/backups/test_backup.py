@@ -1,7 +1,5 @@
 """Test how hosts continue with a coordinator that was restored from a backup."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

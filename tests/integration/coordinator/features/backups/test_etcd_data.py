@@ -1,7 +1,5 @@
 """etcd comes back with older data, or as a new cluster. The members are real, and their directories are swapped."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

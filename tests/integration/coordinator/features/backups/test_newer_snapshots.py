@@ -1,7 +1,5 @@
 """etcd and the coordinator's directory are rolled back together, as with the snapshot of a virtual machine."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """etcd snapshots: saved from a real member, verified with a real etcdutl, and replicated to hosts."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Snapshots survive failed verification and a restored coordinator, and doctor reports an outdated backup."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Uploading etcd snapshots to an S3 server on loopback (moto), and downloading them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

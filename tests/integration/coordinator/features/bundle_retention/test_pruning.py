@@ -1,7 +1,5 @@
 """Which bundles the leader and a follower keep as a cluster is upgraded again and again."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """What the coordinator refuses while its clock is in doubt, and what it undoes after a correction."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An external CA: exporting CSRs, signing them with openssl, and importing or rejecting the certificates."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

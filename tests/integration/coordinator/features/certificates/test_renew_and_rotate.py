@@ -1,7 +1,5 @@
 """Certificate renewal and key rotation, with real streams and fake etcd and API servers."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 from unittest import mock

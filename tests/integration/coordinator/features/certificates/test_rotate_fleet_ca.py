@@ -1,7 +1,5 @@
 """Rotate the fleet CA with real TLS, real agents and kfctl's real client."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Start the real coordinator, agent and kfctl with a wrong clock, and then correct it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Upgrades of only etcd, the kubelet or containerd: specs, order and refusals."""
 
-from __future__ import annotations
-
 import asyncio
 
 import grpc.aio

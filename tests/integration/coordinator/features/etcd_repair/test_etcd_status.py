@@ -1,7 +1,5 @@
 """The status of real etcd members, with and without a quorum."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

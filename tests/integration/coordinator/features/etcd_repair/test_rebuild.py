@@ -1,7 +1,5 @@
 """Automatic repair of three real etcd members: rebuilding a member that lost its data, and freeing space."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

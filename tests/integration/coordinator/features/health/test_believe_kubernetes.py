@@ -1,7 +1,5 @@
 """What Kubernetes reports is a finding, each fault is one finding, and Kubefort's own objects are put back."""
 
-from __future__ import annotations
-
 import datetime
 import json
 from typing import Any

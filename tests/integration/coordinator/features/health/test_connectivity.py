@@ -1,7 +1,5 @@
 """The connectivity check through a real coordinator: what `doctor`, `join`, rollouts and the controller make of it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

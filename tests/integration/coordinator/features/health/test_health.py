@@ -1,7 +1,5 @@
 """Health checks through a real coordinator: what `status` and `doctor` report, and what `init` and `join` wait for."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Sequence

@@ -1,7 +1,5 @@
 """`status` and `doctor` in a large fleet, through a real coordinator and client. The agents' sessions are scripted."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A new finding needs one declaration and one check, as CONTRIBUTING.md says, whichever side reports it."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

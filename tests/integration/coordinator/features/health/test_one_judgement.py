@@ -1,7 +1,5 @@
 """`status`, `doctor`, the dashboard, the metrics and the documentation have the same findings."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

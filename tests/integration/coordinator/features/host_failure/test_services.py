@@ -1,7 +1,5 @@
 """What the coordinator writes for a dead host is what Kubernetes writes later. The control plane is real."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Probes from other hosts, and a host's announcement of its shutdown, over real streams."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.power import Bmc

@@ -1,7 +1,5 @@
 """The metrics port, with real TLS, kfctl and Prometheus."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The alert rules, the dashboard and their documentation agree with each other, with the code and with promtool."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

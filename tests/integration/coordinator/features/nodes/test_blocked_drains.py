@@ -1,7 +1,5 @@
 """No drain evicts a pod that cannot be recreated, no repair waits for that, and a plan lists all that will block."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

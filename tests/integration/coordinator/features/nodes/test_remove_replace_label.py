@@ -1,7 +1,5 @@
 """Removing, replacing and labelling nodes: drains, quorum checks, and labels and taints that persist."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A removal names the volumes that it strands, and waits for those of evicted pods. The API server is real."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

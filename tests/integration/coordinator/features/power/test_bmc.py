@@ -1,7 +1,5 @@
 """The BMC client against ipmi_sim and sushy-tools, and against a server that misbehaves as no emulator does."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import socket

@@ -1,7 +1,5 @@
 """A coordinator whose etcd does not answer, with real BMC emulators for the other control-plane hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

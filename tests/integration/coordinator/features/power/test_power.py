@@ -1,7 +1,5 @@
 """Power operations and fences of simulated hosts, with real BMC emulators and, for a fence, a real API server."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field

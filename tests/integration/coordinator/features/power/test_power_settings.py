@@ -1,7 +1,5 @@
 """BMCs from cluster.yaml to a real emulator, through kfctl's `apply` and a real coordinator. Hosts are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A serving coordinator fences a simulated host by itself, with a real BMC emulator and a real API server."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

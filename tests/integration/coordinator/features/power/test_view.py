@@ -1,7 +1,5 @@
 """What `nodes`, `status` and `doctor` show about power, with a real coordinator and real BMC emulators."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Provide a coordinator that has the bundles of two Kubernetes versions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which pods are deleted after a host's boot, and how often the coordinator looks for them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

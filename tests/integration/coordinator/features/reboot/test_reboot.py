@@ -1,7 +1,5 @@
 """Rolling reboots of simulated hosts: order, exactly one reboot each, pauses, crashes and the schedule."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """Adding, changing and removing `bgp`, with real streams and simulated hosts."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

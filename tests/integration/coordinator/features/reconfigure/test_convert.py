@@ -1,7 +1,5 @@
 """Conversion of run modes with real streams and fake etcd and API servers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc.aio

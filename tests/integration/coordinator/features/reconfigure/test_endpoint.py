@@ -1,7 +1,5 @@
 """Adding, changing and removing the virtual IP and the endpoint with `kfctl apply`, on simulated hosts."""
 
-from __future__ import annotations
-
 import json
 import socket
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Rolling out `files`, `registries` and `proxy`, with real streams and fake etcd and API servers."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

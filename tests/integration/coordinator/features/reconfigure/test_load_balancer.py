@@ -1,7 +1,5 @@
 """Changing the kind of load balancer, with real streams and fake etcd and API servers."""
 
-from __future__ import annotations
-
 import itertools
 
 from kubefort.model.operations.operation import LoadBalancerArguments

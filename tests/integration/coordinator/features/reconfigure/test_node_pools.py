@@ -1,7 +1,5 @@
 """Node pools with real streams and a fake API server: who may join one, and how `kfctl apply` changes it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Change and adopt kubelet and add-on settings, with real streams and fake etcd and API servers."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`kfctl apply` of a kubelet setting: batches, gates, the automatic revert, and the correction of a bad value."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

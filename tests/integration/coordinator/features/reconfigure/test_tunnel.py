@@ -1,7 +1,5 @@
 """`bgp.announcePodRanges` on a running cluster, with real streams and simulated hosts."""
 
-from __future__ import annotations
-
 import itertools
 import json
 

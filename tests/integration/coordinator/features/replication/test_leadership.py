@@ -1,7 +1,5 @@
 """A coordinator whose state is in a real etcd leaves it and returns by itself. Hosts and Kubernetes are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

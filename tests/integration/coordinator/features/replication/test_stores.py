@@ -1,7 +1,5 @@
 """Test the store contract against SQLite and a real etcd, and replication between coordinators."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

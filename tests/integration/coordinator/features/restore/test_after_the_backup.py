@@ -1,7 +1,5 @@
 """Test that a restored coordinator keeps the keys, versions and etcd data that the hosts got after its backup."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

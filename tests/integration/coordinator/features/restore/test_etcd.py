@@ -1,7 +1,5 @@
 """Restoring etcd after a loss of quorum, and refusing to replace an etcd that has quorum."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """One backup brings back the whole cluster on a new host, from a file or from an S3 server on loopback (moto)."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import shutil

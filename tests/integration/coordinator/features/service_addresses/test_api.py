@@ -1,7 +1,5 @@
 """How Service addresses and their key reach a host."""
 
-from __future__ import annotations
-
 import grpc
 from kubefort.model.network.service_addresses import ServiceAddress
 from kubefort.v1.fleet_pb2 import FetchSecretRequest

@@ -1,7 +1,5 @@
 """Run the controller of Service addresses against the real API server, of the oldest and the newest version."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """The hosts check a layer 2 pool before it is recorded."""
 
-from __future__ import annotations
-
 from kubefort.model.hosts.status import Check
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.operations.operation import ServicePoolArguments

@@ -1,7 +1,5 @@
 """`kfctl shutdown` with simulated hosts: the order, what cannot hold it up, and what happens after power-on."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import textwrap

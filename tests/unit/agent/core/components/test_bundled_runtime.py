@@ -1,7 +1,5 @@
 """The runtime from the bundle, through the real reconciler on a host in a temporary directory."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

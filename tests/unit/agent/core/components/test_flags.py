@@ -1,7 +1,5 @@
 """The essential flags of each minor version. tests/parity compares the complete output with kubeadm's."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.hosts.spec import Node

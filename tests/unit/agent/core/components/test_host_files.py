@@ -1,7 +1,5 @@
 """`files`, `registries` and `proxy` on a host."""
 
-from __future__ import annotations
-
 import base64
 import json
 import tomllib

@@ -1,7 +1,5 @@
 """The kubelet's production defaults, and what follows from `kubelet` and `kubeProxy` on a host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The resources of a host whose spec has a load balancer."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

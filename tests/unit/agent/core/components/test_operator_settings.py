@@ -1,7 +1,5 @@
 """The operator's flags, volumes and variables combine with the defaults, and what depends on them follows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The self-upgrade installer, run by a real shell with fake package managers that record their arguments."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Control-plane hosts start etcd at different times after boot."""
 
-from __future__ import annotations
-
 import msgspec
 from kubefort.model.hosts.spec import Node
 from kubefort_agent.core.components.stagger import stagger

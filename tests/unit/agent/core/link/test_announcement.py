@@ -1,7 +1,5 @@
 """What a stopping agent tells the coordinator. A script on PATH prints systemd's jobs."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """When a paced agent reports, reconnects and replaces its channel."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Resources that a host does not wait for."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The host converges to the same state if the agent is killed repeatedly, before and after it renames files."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Real resources repair each kind of drift within their deadline and report the diff."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Callable

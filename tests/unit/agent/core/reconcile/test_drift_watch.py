@@ -1,7 +1,5 @@
 """Drift that the kernel reports is repaired without waiting for the next periodic check."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import shutil

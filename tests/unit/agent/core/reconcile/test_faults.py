@@ -1,7 +1,5 @@
 """Reconcile passes when something cannot be removed, renewed, read or written."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The agent checks every artifact in a spec itself, and a replica's copy of a bundle includes its signature."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A resource that cannot be built or applied does not hold back the routes and the virtual IP, nor they each other."""
 
-from __future__ import annotations
-
 import threading
 
 import msgspec

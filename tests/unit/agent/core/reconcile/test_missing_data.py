@@ -1,7 +1,5 @@
 """While a disk is missing, the agent and the units wait and write nothing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

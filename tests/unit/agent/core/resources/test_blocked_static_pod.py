@@ -1,7 +1,5 @@
 """The agent restarts a kubelet that never tried to start a replaced static pod, and no other kubelet."""
 
-from __future__ import annotations
-
 import os
 import time
 from unittest.mock import AsyncMock

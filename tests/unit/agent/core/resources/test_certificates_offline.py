@@ -1,7 +1,5 @@
 """A host that has the CA key renews its expired certificates while the coordinator is unreachable."""
 
-from __future__ import annotations
-
 import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Share the configuration files of containerd and crictl with the host's owner. No real containerd runs here."""
 
-from __future__ import annotations
-
 import dataclasses
 import tomllib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The Docker interface and its resources, tested against an in-memory daemon."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

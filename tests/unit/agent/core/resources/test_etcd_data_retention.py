@@ -1,7 +1,5 @@
 """The agent renames etcd data, lists the old copies, and deletes nothing that it did not create."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

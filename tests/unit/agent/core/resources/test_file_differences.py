@@ -1,7 +1,5 @@
 """A diff names every line that is lost, and never shows a credential."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

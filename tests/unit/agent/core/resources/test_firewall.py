@@ -1,7 +1,5 @@
 """The firewall resource against stand-ins for firewall-cmd and ufw. tests/e2e/bootstrap uses the real ones."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from kubefort.firewall import firewalld, firewalls, rules, ufw

@@ -1,7 +1,5 @@
 """Kernel limits are raised, unless they are high enough, the owner sets them, or the host cannot."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """What the kubelet needs from its host: name servers for pods, a shutdown delay, and matching checkpoints."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

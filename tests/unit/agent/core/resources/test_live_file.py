@@ -1,7 +1,5 @@
 """A process that reloads its configuration gets one signal for each change, in any run mode."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

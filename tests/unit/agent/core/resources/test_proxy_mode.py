@@ -1,7 +1,5 @@
 """The rules of kube-proxy's old mode are removed only after the old kube-proxy has gone."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest import mock
 

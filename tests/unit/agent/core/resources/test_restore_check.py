@@ -1,7 +1,5 @@
 """Where a restore check stands among a host's resources, and how its result reaches the coordinator."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.model.hosts.spec import Artifact, RestoreCheck

@@ -1,7 +1,5 @@
 """Smoke tests of new binaries and images, and which of them a spec asks for."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path

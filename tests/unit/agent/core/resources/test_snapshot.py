@@ -1,7 +1,5 @@
 """etcd snapshots on a control-plane host."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections import namedtuple

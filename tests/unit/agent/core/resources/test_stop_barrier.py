@@ -1,7 +1,5 @@
 """When the agent stops a static pod, and when it keeps a kubeadm pod running."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

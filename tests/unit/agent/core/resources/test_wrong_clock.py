@@ -1,7 +1,5 @@
 """Keep good certificates if this host's clock, or that of a request to renew them, is wrong."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import time

@@ -1,7 +1,5 @@
 """Every component in every run mode."""
 
-from __future__ import annotations
-
 import configparser
 import dataclasses
 import shlex

@@ -1,7 +1,5 @@
 """Reading a component's log in each run mode."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import lzma

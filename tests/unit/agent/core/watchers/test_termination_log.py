@@ -1,7 +1,5 @@
 """The termination logs of exited components, in each run mode."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What a failed watcher knew becomes unknown, and never healthy."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.hosts.status import BgpStatus, CertificateState, Condition, ServiceAddressStatus
 from kubefort.model.network.bgp import Bgp, BgpPeer

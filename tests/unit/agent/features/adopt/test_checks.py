@@ -1,7 +1,5 @@
 """Before an adoption, what is in force on a host is kept, or a check refuses it."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.ports import reachable

@@ -1,7 +1,5 @@
 """The replies of BIRD 2.0.12 and 3.1.8, recorded from their control sockets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

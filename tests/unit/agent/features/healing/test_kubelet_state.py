@@ -1,7 +1,5 @@
 """The kubelet's state is moved aside on the evidence of its own last error. The errors are those of v1.34."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path

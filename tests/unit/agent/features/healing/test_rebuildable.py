@@ -1,7 +1,5 @@
 """Moving damaged state aside: once for each damage, with an event, and within limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

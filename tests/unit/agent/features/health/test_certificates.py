@@ -1,7 +1,5 @@
 """The agent's report of its host's certificates, both on disk and served."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import ssl

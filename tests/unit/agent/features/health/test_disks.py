@@ -1,7 +1,5 @@
 """A nearly full disk is reported before kubelet evicts pods."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

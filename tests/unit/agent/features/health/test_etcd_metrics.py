@@ -1,7 +1,5 @@
 """Early warnings from etcd's metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The agent tells from kube-proxy's metrics whether it has synced its rules."""
 
-from __future__ import annotations
-
 from http.client import BadStatusLine
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Requests for a health check do not pile up on a slow host."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

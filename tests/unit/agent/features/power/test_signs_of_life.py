@@ -1,7 +1,5 @@
 """The probe of another host, against real sockets. Each loopback address stands for one host."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

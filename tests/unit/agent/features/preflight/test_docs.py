@@ -1,7 +1,5 @@
 """docs/reference/preflight-checks.md lists every check."""
 
-from __future__ import annotations
-
 import re
 
 from kubefort_agent.features.preflight.registry import checkers

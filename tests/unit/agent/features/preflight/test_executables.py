@@ -1,7 +1,5 @@
 """Hosts on which binaries cannot be installed or executed."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Settings that something on the host overrides: in preflight, in `kfctl doctor`, and during a rollout."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The reboot and package update resources, the update script, and the detection of a required reboot."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Service addresses and a slow pass do not hold each other back."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from pathlib import Path

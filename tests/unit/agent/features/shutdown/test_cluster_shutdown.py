@@ -1,7 +1,5 @@
 """A host's part of `kfctl shutdown`, with a fake container runtime and a fake systemd."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Only an open TCP connection from a source that is not ignored keeps an address in use."""
 
-from __future__ import annotations
-
 import ipaddress
 
 import pytest

@@ -1,7 +1,5 @@
 """The agent's DNS client builds valid queries and survives any response."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

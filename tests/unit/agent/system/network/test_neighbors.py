@@ -1,7 +1,5 @@
 """Probing the neighbors survives answers that arrive late."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """The agent lists the running containers, even if the whole list is too large for one answer."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

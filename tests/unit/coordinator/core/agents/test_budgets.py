@@ -1,7 +1,5 @@
 """A host gets its burst at once and then its rate. Its events use only its own part of the log."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The Nodes that health gates read in a rollout of one host at a time."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort_coordinator.core.agents.node_sample import LIST_INTERVAL_S, NodeSample
 

@@ -1,7 +1,5 @@
 """Test agent sessions: stored statuses, change notifications and reachability."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Test the bounds on the ping interval that an agent claims."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

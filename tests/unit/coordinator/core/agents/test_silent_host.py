@@ -1,7 +1,5 @@
 """A host that does not answer a check delays only the first caller."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The access table, and the CAs that issue client certificates."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import grpc

@@ -1,7 +1,5 @@
 """The limit on the rate of log entries."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.util.sampled_log import IN_TOTAL, WINDOW_S, SampledLog
 from structlog.testing import CapturingLogger
 

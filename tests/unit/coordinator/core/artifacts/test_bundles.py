@@ -1,7 +1,5 @@
 """Test that bundles are verified and stored atomically."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import json

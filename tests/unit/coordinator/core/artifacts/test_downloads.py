@@ -1,7 +1,5 @@
 """Test the bound on concurrent downloads and the order of turns. Timers run only when a test lets time pass."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """What may enter the coordinator's stores: only signed, unchanged, plainly named files that replace nothing in use."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Waiting for a paused host."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.core.checks import vip

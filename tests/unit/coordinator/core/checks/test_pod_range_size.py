@@ -1,7 +1,5 @@
 """Test `nodeCidrMaskSize`, from the flag of `kfctl init` to the pod ranges and the components' settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Test the warning about a pod subnet that is almost full."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

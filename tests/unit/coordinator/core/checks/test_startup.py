@@ -1,7 +1,5 @@
 """Telling a broken host from a slow one, by replaying what each reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

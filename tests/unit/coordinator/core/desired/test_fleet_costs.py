@@ -1,7 +1,5 @@
 """Count what a change costs in fleets of different sizes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test which key versions are valid during a rotation, what secrets contain, and which components restart."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

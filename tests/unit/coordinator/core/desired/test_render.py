@@ -1,7 +1,5 @@
 """Test rendering NodeSpecs from records."""
 
-from __future__ import annotations
-
 import itertools
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A worker's spec has none of the settings that only control-plane hosts need."""
 
-from __future__ import annotations
-
 import json
 
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS

@@ -1,7 +1,5 @@
 """Provide an operation runner with scripted phases."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

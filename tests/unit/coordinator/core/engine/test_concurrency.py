@@ -1,7 +1,5 @@
 """For every pair of operations, what they need leads the runner to do what the documentation's table says."""
 
-from __future__ import annotations
-
 import re
 from itertools import product
 from typing import Any

@@ -1,7 +1,5 @@
 """A repeated request finds its operation whatever either consents to, and a resumed one gets the newer consent."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput, Refused

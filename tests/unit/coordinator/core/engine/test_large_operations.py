@@ -1,7 +1,5 @@
 """What one phase costs in the journal and on the wire does not depend on the number of phases."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Queues of operations: order, stopping, resuming, and repeated or newer requests."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """The runner with scripted phases: ordering, waiting, failing, resuming and aborting."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Resuming operations that failed, were aborted, or were interrupted by a crash."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import msgspec

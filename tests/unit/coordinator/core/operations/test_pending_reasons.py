@@ -1,7 +1,5 @@
 """Phases act on the reasons in NodeStatus.pending, whatever the messages say."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Resetting a host removes its etcd member, even one that is not in the coordinator state yet."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The drain timeout."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

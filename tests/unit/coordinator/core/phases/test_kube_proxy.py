@@ -1,7 +1,5 @@
 """The pace of kube-proxy's rollout."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Starting nodes, including in a resumed bootstrap."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort.model.hosts.status import Facts

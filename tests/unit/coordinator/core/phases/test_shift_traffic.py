@@ -1,7 +1,5 @@
 """The virtual IP moves off a host before its API server stops."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the format, lifetime, uses and rate limit of join tokens."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The names and lifetimes that a user's certificate can have."""
 
-from __future__ import annotations
-
 import datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """The health gate: what blocks it, for how long, and what happens on timeout."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The coordinator chooses the hosts of a rollout and their order."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput

@@ -1,7 +1,5 @@
 """The phases of a rollout: where its gates and traffic shifts are."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Workers go zone by zone, and label selectors choose groups. A worker's name begins with its zone; "x" has none."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

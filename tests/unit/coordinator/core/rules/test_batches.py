@@ -1,7 +1,5 @@
 """Which hosts are drained next, and which of them together."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.document import Object
 from kubefort.model.operations.operation import DrainSettings

@@ -1,7 +1,5 @@
 """What the plan and the closing list say about pods that cannot simply go to any node."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

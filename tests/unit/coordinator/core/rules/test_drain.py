@@ -1,7 +1,5 @@
 """Which pods of the node "a" a drain removes now, and what holds the others."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the plan predicts for a reboot of all nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """What the gate `pods` and the uptime check wait for, after the node "a" has been changed."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Where the replacement of a pod on the cordoned node "a" can go."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from unittest import mock
 

@@ -1,7 +1,5 @@
 """What the rules learn from the API's objects."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.document import Object
 from kubefort_coordinator.core.rules.view import parse_budget, parse_owner, parse_pod

@@ -1,7 +1,5 @@
 """The quotas of the audit log."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Iterator

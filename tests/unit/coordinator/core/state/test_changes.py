@@ -1,7 +1,5 @@
 """Check that the typed keyword arguments of update_host and update_cluster match the records."""
 
-from __future__ import annotations
-
 from typing import get_type_hints
 
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges

@@ -1,7 +1,5 @@
 """When events expire."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

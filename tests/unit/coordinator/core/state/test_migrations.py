@@ -1,7 +1,5 @@
 """The store has a schema version: older stores are migrated, and newer ones are refused untouched."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test SQLite-specific behaviour. The integration test test_stores.py has the contract of all stores."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Test that encrypted data round-trips, and only with the right key."""
 
-from __future__ import annotations
-
 import gzip
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Bounded fan-outs: one host can neither fail nor hold up the others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

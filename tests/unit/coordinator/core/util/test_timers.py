@@ -1,7 +1,5 @@
 """Test the timers that measure how long a condition has been true."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.util.timers import Timers
 
 

@@ -1,7 +1,5 @@
 """An edit of kube-proxy or CoreDNS survives Kubefort's next apply, or the adoption is refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The operations that a changed cluster.yaml causes on a running cluster."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

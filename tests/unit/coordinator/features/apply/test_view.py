@@ -3,8 +3,6 @@
 The output is complete: what it omits returns to its default, or the plan says why not.
 """
 
-from __future__ import annotations
-
 import gzip
 import json
 import re

@@ -1,7 +1,5 @@
 """Test that a backup of a running coordinator is consistent, and that restoring it supersedes the original."""
 
-from __future__ import annotations
-
 import re
 import threading
 from pathlib import Path

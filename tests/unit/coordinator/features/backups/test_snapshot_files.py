@@ -1,7 +1,5 @@
 """Test that an etcd snapshot is verified and saved atomically."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

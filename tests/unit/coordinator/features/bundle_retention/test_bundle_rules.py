@@ -1,7 +1,5 @@
 """The rules that keep a bundle although no record names it, and those for a host that is being changed."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.hosts.status import Facts
 from kubefort.model.releases.bundle import BundleArtifact, Manifest

@@ -1,7 +1,5 @@
 """The versions that etcd passes through in an upgrade."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """The versions that a multi-minor upgrade passes through."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.features.component_upgrade.multi_minor import upgrade_path

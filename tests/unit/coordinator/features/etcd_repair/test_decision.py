@@ -1,7 +1,5 @@
 """Automatic rebuilds of etcd members that lost their data: which member, when, and when not."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import AsyncIterator
 from pathlib import Path

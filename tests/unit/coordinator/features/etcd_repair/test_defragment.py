@@ -1,7 +1,5 @@
 """Freeing space in an etcd that reports an outdated size in use, as a real one does just after a compaction."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which command `kfctl doctor` names for a full etcd."""
 
-from __future__ import annotations
-
 from kubefort.errors import Unavailable
 from kubefort.etcd import rpc_pb2
 from kubefort.model.reports.etcd_status import EtcdMember

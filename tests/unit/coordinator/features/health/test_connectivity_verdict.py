@@ -1,7 +1,5 @@
 """Which node is to blame for the connections that fail in a ring."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

@@ -1,7 +1,5 @@
 """One namespace hides no finding about another, and what a check leaves out is reported."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 from unittest import mock

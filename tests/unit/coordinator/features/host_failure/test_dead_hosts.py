@@ -1,7 +1,5 @@
 """Which pods and API servers of a dead host leave their Services, and on what evidence."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """Where CoreDNS runs, what of its owner's settings stays, and whether it depends on one host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

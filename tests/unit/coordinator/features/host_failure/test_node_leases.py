@@ -1,7 +1,5 @@
 """A control-plane node that is not drained stays Ready while its API server restarts."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What the leader reports about the cluster and its hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Which pod a dry run tries, and which refusals mean that the real one would be refused too."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest import mock
 

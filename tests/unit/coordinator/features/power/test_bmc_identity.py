@@ -1,7 +1,5 @@
 """Which machines count as the host, and may be switched."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.settings.power import Bmc
 from kubefort_coordinator.features.power.bmc.call import BmcRequest

@@ -1,7 +1,5 @@
 """Evidence in; an action, or the reason of a refusal, out."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

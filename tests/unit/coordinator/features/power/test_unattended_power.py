@@ -1,7 +1,5 @@
 """The controller and the real operations, on a simulated clock. BMCs, probes, etcd and Kubernetes are simulated."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field

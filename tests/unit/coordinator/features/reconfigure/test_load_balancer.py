@@ -1,7 +1,5 @@
 """Which hosts run a load balancer, which API servers it targets, and how its kind is changed."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The phase that raises the quota of an etcd that is nearly full, but has no alarm yet."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from pathlib import Path

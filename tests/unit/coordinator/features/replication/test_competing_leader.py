@@ -1,7 +1,5 @@
 """A leader yields to a coordinator that keeps serving, but not to a previous leader that has just been thawed."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

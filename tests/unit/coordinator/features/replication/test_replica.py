@@ -1,7 +1,5 @@
 """Which key files a coordinator replica copies and deletes."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

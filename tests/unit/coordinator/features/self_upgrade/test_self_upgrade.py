@@ -1,7 +1,5 @@
 """Self-upgrade: package verification, rollout order, and the outcome that each host reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

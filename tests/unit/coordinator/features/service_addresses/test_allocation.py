@@ -1,7 +1,5 @@
 """Which Service gets which address."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from unittest import mock

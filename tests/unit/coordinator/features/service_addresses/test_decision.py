@@ -1,7 +1,5 @@
 """From Services to specs, and from the hosts' reports to drains, findings and key rotations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any

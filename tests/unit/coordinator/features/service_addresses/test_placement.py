@@ -1,7 +1,5 @@
 """Which nodes may hold an address."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

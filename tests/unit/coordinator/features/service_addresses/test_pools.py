@@ -1,7 +1,5 @@
 """Several pools: which one a Service gets its address from, and which nodes announce an address of a BGP pool."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace

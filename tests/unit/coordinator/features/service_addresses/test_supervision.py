@@ -1,7 +1,5 @@
 """The controller of Service addresses starts again from new lists after a failure."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Virtual IP moves and key rotation, with fake hosts that apply their specs immediately."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

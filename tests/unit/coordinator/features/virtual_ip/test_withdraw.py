@@ -1,7 +1,5 @@
 """The coordinator's part of `vip.mode: bgp`, with reports that the test makes up."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput, Refused

@@ -1,7 +1,5 @@
 """Convert the configuration of a kubeadm cluster to cluster.yaml."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

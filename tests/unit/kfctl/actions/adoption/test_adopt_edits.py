@@ -1,7 +1,5 @@
 """Adoption keeps every field of kubeadm's configuration and every edit of its pods, or asks for a decision."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """An adoption ends with the restart of the etcd members that can found a cluster, or says why not."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock
 
 import pytest

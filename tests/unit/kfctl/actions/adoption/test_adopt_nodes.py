@@ -1,7 +1,5 @@
 """Adoption keeps the kubelets and the add-ons of a kubeadm cluster as they are."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Adoption refuses a cluster that is older than Kubefort supports, and copes with what old versions left behind."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest import mock

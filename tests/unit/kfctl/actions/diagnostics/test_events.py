@@ -1,7 +1,5 @@
 """`kfctl events --follow` across reconnects."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

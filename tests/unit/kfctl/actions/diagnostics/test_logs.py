@@ -1,7 +1,5 @@
 """`kfctl logs` for one host, and merged from several hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The choice of hosts for a support bundle, and hosts that are slow or hostile."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

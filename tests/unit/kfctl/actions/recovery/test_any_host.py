@@ -1,7 +1,5 @@
 """What kfctl does so that it does not matter which coordinator leads, or that none does."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`kfctl backup` passes the secret to kubefort-coordinator only on standard input."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The checks of `kfctl etcd defrag --quota`, and the size that `kfctl doctor` suggests for it."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from unittest.mock import AsyncMock

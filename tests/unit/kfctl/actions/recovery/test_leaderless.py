@@ -1,7 +1,5 @@
 """What `doctor` and `kfctl coordinator take-over` make of the hosts' answers while no coordinator leads."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

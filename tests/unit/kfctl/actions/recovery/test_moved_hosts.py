@@ -1,7 +1,5 @@
 """What `kfctl doctor` says when new addresses have taken the leader away. A host's address is its name."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """On a new host, `kfctl restore` checks before it changes anything, asks once, and continues an interrupted run."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import json

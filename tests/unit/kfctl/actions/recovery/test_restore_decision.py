@@ -1,7 +1,5 @@
 """What `kfctl restore` does next, for each combination of what is lost and what the operator has said."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from typing import Any

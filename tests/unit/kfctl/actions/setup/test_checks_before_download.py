@@ -1,7 +1,5 @@
 """`kfctl init` runs the real agent's AppArmor and SELinux checks before it downloads a bundle."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """User data for unattended joins. The scripts run in a directory, with the real curl and fake package managers."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import hashlib

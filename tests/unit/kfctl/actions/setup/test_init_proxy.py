@@ -1,7 +1,5 @@
 """A new cluster takes the proxy in the environment of `kfctl init`, or the command says what to add."""
 
-from __future__ import annotations
-
 import dataclasses
 import textwrap
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`kfctl node label` and `taint` accept kubectl's syntax."""
 
-from __future__ import annotations
-
 import pytest
 from kfctl.actions.setup.labels import labels_of, taints_of
 from kubefort.errors import InvalidInput

@@ -1,7 +1,5 @@
 """Crash signatures, tested against log lines from real components."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Label selectors mean what they mean to kubectl."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.reports import selector

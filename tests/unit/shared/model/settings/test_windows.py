@@ -1,7 +1,5 @@
 """Maintenance windows."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Build the Kubernetes objects that kubeadm creates for each minor version. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kubefort.errors import InvalidInput

@@ -5,8 +5,6 @@ kubelet-config   what `kubeadm join` writes to /var/lib/kubelet/config.yaml
 cluster-info     the endpoint and the CA; the bootstrap signer adds a signature (jws-kubeconfig-ID) for each token
 """
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Sequence
 from pathlib import Path

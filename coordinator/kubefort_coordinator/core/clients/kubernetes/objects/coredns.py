@@ -1,7 +1,5 @@
 """CoreDNS as kubeadm installs it (cmd/kubeadm/app/phases/addons/dns), placed so that it survives a host."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """kube-proxy as kubeadm installs it (cmd/kubeadm/app/phases/addons/proxy)."""
 
-from __future__ import annotations
-
 import copy
 import hashlib
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """kubeadm's RBAC bindings (cmd/kubeadm/app/phases/bootstraptoken/node/tlsbootstrap.go, kubeconfig.go)."""
 
-from __future__ import annotations
-
 from kubefort.model.document import Object
 from kubefort.model.versions import CLUSTER_ADMINS
 

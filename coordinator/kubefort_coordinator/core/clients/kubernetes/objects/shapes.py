@@ -1,7 +1,5 @@
 """Object builders that the modules of this package share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kubefort.config import kubectl_yaml

@@ -1,7 +1,5 @@
 """Artifacts that fail their smoke test, and hosts that do not come up after an upgrade or another change."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Callable

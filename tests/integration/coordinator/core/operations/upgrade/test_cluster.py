@@ -1,7 +1,5 @@
 """Upgrades with real streams and fake etcd and API servers: order, gates, drains and coordinator crashes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import grpc.aio

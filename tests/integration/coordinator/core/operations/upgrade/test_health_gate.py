@@ -1,7 +1,5 @@
 """The checks that an upgrade runs before and between batches."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 

@@ -1,7 +1,5 @@
 """Order, batches and limits in an upgrade of many hosts, each with the real agent's connection and reconciler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

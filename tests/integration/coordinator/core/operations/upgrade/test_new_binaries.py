@@ -1,7 +1,5 @@
 """Upgrades that ask the new binaries, take the steps that etcd needs, and can be repaired while etcd is down."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """What must be true before a bundle is used: its architecture, and the preconditions of etcd 3.7."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Operations try their writes first, and repairs continue without the refused ones. Admission is a real server's."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

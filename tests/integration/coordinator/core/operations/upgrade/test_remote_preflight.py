@@ -1,7 +1,5 @@
 """Preflight checks before an upgrade: run over real streams, shown by `plan`, and enforced by `apply`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

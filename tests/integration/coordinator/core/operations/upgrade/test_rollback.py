@@ -1,7 +1,5 @@
 """Rolling back an upgrade, and skipping unreachable workers."""
 
-from __future__ import annotations
-
 import grpc.aio
 import pytest
 from kubefort.errors import Refused

@@ -1,7 +1,5 @@
 """Test the quorum checks. Each row has the members, the target, and the start of the blocker ("" if allowed)."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort_coordinator.core.clients.etcd.quorum import (
     MemberHealth,

@@ -1,7 +1,5 @@
 """Test how the client reads and classifies HTTP responses, against a local TLS server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Test which pods a drain evicts, which block it, and how Eviction API responses are interpreted."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from unittest import mock

@@ -1,7 +1,5 @@
 """No object makes a whole list unreadable."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort_coordinator.core.clients.kubernetes import large, workloads
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse

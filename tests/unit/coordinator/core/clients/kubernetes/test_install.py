@@ -1,7 +1,5 @@
 """Test that install applies objects in order and preserves an operator's edits."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

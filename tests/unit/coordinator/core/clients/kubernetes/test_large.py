@@ -1,7 +1,5 @@
 """Large objects are listed in small pages and kept as outlines, and none is left out."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 from urllib.parse import parse_qsl

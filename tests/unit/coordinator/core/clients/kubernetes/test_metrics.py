@@ -1,7 +1,5 @@
 """Test parsing API server metrics."""
 
-from __future__ import annotations
-
 from kubefort_coordinator.core.clients.kubernetes.metrics import DeprecatedApi, Requests, deprecated, requests
 
 TEXT = """

@@ -1,7 +1,5 @@
 """Test node labels, taints, annotations and pod CIDRs per version, and that those of other sources are kept."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the Kubernetes objects for every supported minor version, and how settings change them."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

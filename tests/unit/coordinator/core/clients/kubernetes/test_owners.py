@@ -1,7 +1,5 @@
 """How many pods an owner wants."""
 
-from __future__ import annotations
-
 import pytest
 from kubefort.model.document import Object
 from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner, wanted_pods

@@ -1,7 +1,5 @@
 """Text that a kubelet wrote is made printable, and never becomes part of a suggested command."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Count the ready and the expected pods of workloads."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Upgrade artifacts: control-plane hosts download one at a time, and workers concurrently."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kubefort_coordinator.core.engine.phase import DONE, Wait

@@ -1,7 +1,5 @@
 """Compatibility warnings before an upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any

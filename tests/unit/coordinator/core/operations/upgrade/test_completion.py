@@ -1,7 +1,5 @@
 """Completion of an upgrade: hosts remove the old artifacts in the background."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What an upgrade does so that Services keep following their pods: it releases leases, and waits for kube-proxy."""
 
-from __future__ import annotations
-
 import copy
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Node upgrades: rollout order, etcd leadership transfer, and the minimum healthy time."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec
