@@ -1,12 +1,31 @@
 """The command line of kubefort-agent."""
 
 import argparse
+import asyncio
 import sys
 from pathlib import Path
 
 from kubefort import __version__
 from kubefort.errors import KubefortError
 from kubefort.system import log, paths
+lazy from kubefort.model.document import decode, encode
+lazy from kubefort.model.hosts.spec import NodeSpec
+lazy from kubefort.model.hosts.status import Condition
+
+lazy from kubefort_agent import desired
+lazy from kubefort_agent.agent import Agent
+lazy from kubefort_agent.core.components.probes import probes
+lazy from kubefort_agent.core.reconcile.converge import observe
+lazy from kubefort_agent.core.reconcile.grace import GracePeriods
+lazy from kubefort_agent.core.reconcile.ledger import Ledger
+lazy from kubefort_agent.core.reconcile.spec_file import SpecFile
+lazy from kubefort_agent.core.watchers.termination_log import TerminationLogs
+lazy from kubefort_agent.features.health.host_checks import check_components
+lazy from kubefort_agent.features.logs import support
+lazy from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
+lazy from kubefort_agent.system import Host, facts, memory
+lazy from kubefort_agent.system.loop_thread import DaemonThreads
+lazy from kubefort_agent.wait_for_disks import wait
 
 EXIT_DIFFERS = 3
 """The exit code of `plan` if the host differs from its desired state."""
@@ -74,8 +93,6 @@ def main(arguments: list[str] | None = None) -> int:
         sys.stdout.write(f"kubefort-agent {__version__}\n")
         return 0
     if options.command == "wait-for-disks":
-        from kubefort_agent.wait_for_disks import wait
-
         return wait(options.service, options.root)
 
     try:
@@ -91,8 +108,6 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 def _run_async_command(options: argparse.Namespace) -> int:
-    import asyncio
-
     log.setup(options.log_level)
     if options.command == "support":
         return asyncio.run(_support(options.root, options.since, options.tail))
@@ -103,16 +118,7 @@ def _run_async_command(options: argparse.Namespace) -> int:
 
 async def _run(root: Path) -> int:
     """Run the agent until it is stopped."""
-    from kubefort_agent.system import memory
-
     memory.limit_arenas()
-    import asyncio
-
-    from kubefort_agent import desired
-    from kubefort_agent.agent import Agent
-    from kubefort_agent.features.preflight.registry import preflight
-    from kubefort_agent.system.loop_thread import DaemonThreads
-
     asyncio.get_running_loop().set_default_executor(DaemonThreads())
     sys.setswitchinterval(THREAD_SWITCH_INTERVAL_S)
     await Agent(desired.DESIRED, preflight, root).run()
@@ -121,12 +127,6 @@ async def _run(root: Path) -> int:
 
 async def _plan(root: Path) -> int:
     """Print how the host differs from its stored spec."""
-    from kubefort_agent import desired
-    from kubefort_agent.core.reconcile.converge import observe
-    from kubefort_agent.core.reconcile.ledger import Ledger
-    from kubefort_agent.core.reconcile.spec_file import SpecFile
-    from kubefort_agent.system import Host, facts
-
     host = Host(root)
     spec = SpecFile(host.path(paths.SPEC)).spec
     if spec is None:
@@ -145,20 +145,12 @@ async def _plan(root: Path) -> int:
 
 
 async def _support(root: Path, since: float, tail: int) -> int:
-    from kubefort_agent.features.logs import support
-
     await support.write(root, since, tail)
     return 0
 
 
 async def _preflight(root: Path) -> int:
     """Print the findings of the preflight checks for the spec on standard input."""
-    from kubefort.model.document import decode, encode
-    from kubefort.model.hosts.spec import NodeSpec
-
-    from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
-    from kubefort_agent.system import Host
-
     spec = decode(sys.stdin.buffer.read(), NodeSpec, "standard input")
     checks = await preflight(Host(root), spec, () if spec.artifacts else EARLY_CHECKS)
     sys.stdout.write(f"{encode(checks).decode()}\n")
@@ -167,16 +159,6 @@ async def _preflight(root: Path) -> int:
 
 async def _health(root: Path) -> int:
     """Probe the components of the stored spec once, and print their conditions. Without a spec, there are none."""
-    from kubefort.model.document import encode
-    from kubefort.model.hosts.status import Condition
-
-    from kubefort_agent.core.components.probes import probes
-    from kubefort_agent.core.reconcile.grace import GracePeriods
-    from kubefort_agent.core.reconcile.spec_file import SpecFile
-    from kubefort_agent.core.watchers.termination_log import TerminationLogs
-    from kubefort_agent.features.health.host_checks import check_components
-    from kubefort_agent.system import Host
-
     spec = SpecFile(Host(root).path(paths.SPEC)).spec
     conditions: tuple[Condition, ...] = ()
     if spec is not None:

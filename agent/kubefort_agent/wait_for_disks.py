@@ -9,6 +9,9 @@ from pathlib import Path
 from kubefort.disks import WAITING, DataDirectory, Disks, etcd_would_found
 from kubefort.system import paths
 
+lazy from kubefort_agent.system import Host
+lazy from kubefort_agent.system.runtimes import containerd_store
+
 TIMEOUT_S = 60.0
 """Less than systemd's default timeout for a start."""
 INTERVAL_S = 0.5
@@ -51,9 +54,6 @@ def _would_forget_containers(root: Path, containerd_root: Path) -> bool:
     database = _below(root, containerd_root / paths.CONTAINERD_RECORDS)
     if database.exists() and database.stat().st_size > 0:
         return False
-    from kubefort_agent.system import Host
-    from kubefort_agent.system.runtimes import containerd_store
-
     # Any version will do: it only selects the snapshotter.
     store = containerd_store.ContainerdStore(Host(root), version="2.0")
     return store.has_pod_tasks()

@@ -10,6 +10,7 @@ import os
 from pathlib import Path
 
 import click
+from kubefort import __version__
 from kubefort.system import paths
 
 from kfctl.cli import contexts
@@ -89,8 +90,6 @@ def _choose_configuration(ctx: click.Context) -> None:
 def _print_version(ctx: click.Context, _option: click.Parameter, is_requested: object) -> None:
     if not is_requested or ctx.resilient_parsing:
         return
-    from kubefort import __version__
-
     click.echo(f"kfctl {__version__}")
     ctx.exit()
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import yaml
 from kubefort.errors import InvalidInput
+lazy import tomlkit
 
 from kubefort_agent.system.config_edits import Data, Syntax, changed_keys, get, put
 
@@ -74,8 +75,6 @@ class ContainerdToml:
 
     def render(self, text: bytes, wanted: Data) -> bytes:
         """Return `text` with the content `wanted`. Its comments are kept, and its layout if that is possible."""
-        import tomlkit  # needed only when a file changes
-
         current = self.parse(text, "")
         if current == wanted:
             return text

@@ -3,13 +3,11 @@
 import contextlib
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kubefort.system import files
 from kubefort.system.process import CommandFailed, run
 
-if TYPE_CHECKING:
-    from kubefort_agent.system.systemd import Systemd
+from kubefort_agent.system.systemd import Systemd
 
 # Do not reword: the agent looks for this exact text in the files that it wrote.
 MARK = "# kubefort: swap is off # "

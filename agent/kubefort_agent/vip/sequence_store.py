@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 import msgspec
+lazy from kubefort.system import files  # only the child process loads it
 
 from kubefort_agent.vip import auth, codec
 from kubefort_agent.vip.realtime import IMMEDIATELY, log_warning
@@ -104,9 +105,6 @@ class SequenceStore:
         return msgspec.json.encode(_Saved((sequence.last + _AHEAD) % (1 << 64), seen))
 
     def _write(self, content: bytes) -> None:
-        # Import this only in the child, to keep the parent process small.
-        from kubefort.system import files
-
         try:
             files.write(self._path, content, mode=0o600)
         except OSError as error:

@@ -18,6 +18,7 @@ import requests.utils
 import urllib3
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.system import files, tls
+lazy from rich import console, progress
 
 from kfctl.bundle.redirects import Redirects
 
@@ -236,8 +237,6 @@ def _progress_bar(done: int, remaining: int | None) -> Iterator[Callable[[int], 
     if not sys.stderr.isatty():
         yield lambda _: None
         return
-    from rich import console, progress
-
     if remaining:
         total: int | None = done + remaining
     else:

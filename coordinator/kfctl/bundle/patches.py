@@ -11,6 +11,7 @@ from kubefort.kubeadm.upgrades import newest_patch
 from kubefort.model.versions import PATCHES, minor_only, parse
 
 from kfctl.cli.source_options import Sources
+lazy from kfctl.bundle.download import opened
 
 TIMEOUT_S = 5.0
 """The time for a whole lookup, including DNS and redirects."""
@@ -81,8 +82,6 @@ class Patches:
 
 def _read(url: str) -> bytes:
     """Return the start of a file. A socket's timeout does not limit DNS or a slow sender, so a thread reads it."""
-    from kfctl.bundle.download import opened
-
     results: queue.SimpleQueue[bytes | KubefortError] = queue.SimpleQueue()
 
     def read() -> None:

@@ -2,6 +2,8 @@
 
 import click
 
+lazy from kfctl.cli import guesses, suggestions
+
 _GROUPED_FROM = 13
 """The help of a command with this many options has them under headings."""
 _GENERAL = "Options"
@@ -79,8 +81,6 @@ class KfctlCommand(click.Command):
             raise _with_advice(ctx, message, advice) from error
 
     def _refuse_subcommand(self, ctx: click.Context, word: str) -> None:
-        from kfctl.cli import suggestions
-
         advice = suggestions.for_subcommand_of_plain_command(ctx, word)
         if advice is not None:
             message = f"`{ctx.command_path}` has no command {word!r}. If that is a name, put -- before it."
@@ -89,8 +89,6 @@ class KfctlCommand(click.Command):
 
 def _advice_for(ctx: click.Context, error: click.UsageError) -> str | None:
     """Return what to run instead, or None if click's message is all that there is to say."""
-    from kfctl.cli import guesses, suggestions
-
     if isinstance(error, click.NoSuchOption):
         return suggestions.for_option(ctx, error.option_name)
     if isinstance(error, click.BadParameter):
@@ -120,7 +118,5 @@ class KfctlGroup(KfctlCommand, click.Group):
                 ctx.exit()
             args = [*topic, "--help"]
         if args[0] not in self.list_commands(ctx):
-            from kfctl.cli import suggestions
-
             raise _with_advice(ctx, f"No such command {args[0]!r}.", suggestions.for_command(ctx, args))
         return super().resolve_command(ctx, args)

@@ -18,9 +18,11 @@ from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
+lazy import json
 
 from kubefort.errors import MALFORMED, InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.system import paths
+lazy from kubefort.pki import fleet_ca
 
 CONTEXT_VARIABLE = "KUBEFORT_CONTEXT"
 FILE_VARIABLE = "KUBEFORT_CONFIG"
@@ -337,10 +339,6 @@ def _is_for_another_cluster_than_this_host(path: Path) -> bool:
     host_ca_file = next((file for file in host_ca_files if os.path.exists(file)), None)
     if path == paths.OPERATOR_CONFIG or host_ca_file is None:
         return False
-    import json  # most commands need neither import
-
-    from kubefort.pki import fleet_ca
-
     try:
         operator_ca = json.loads(path.read_bytes())["identity"]["ca"]
         return fleet_ca.fleet_id(operator_ca) != fleet_ca.fleet_id(host_ca_file.read_text())

@@ -7,15 +7,13 @@ changed, because some are for a host. A fix says where it runs, and so can get t
 import os
 import shlex
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 import click
+lazy from kubefort.model.reports.fixes import Fix
+lazy from kubefort.model.reports.health import Finding
+lazy from msgspec.structs import replace
 
 from kfctl.cli import contexts
-
-if TYPE_CHECKING:
-    from kubefort.model.reports.fixes import Fix
-    from kubefort.model.reports.health import Finding
 
 
 def print_cluster_note(*, has_failed: bool) -> None:
@@ -36,8 +34,6 @@ def print_cluster_note(*, has_failed: bool) -> None:
 
 def findings_with_cluster(findings: Iterable[Finding]) -> tuple[Finding, ...]:
     """Return the findings with fixes that name the cluster, for scripts that run them as well as for people."""
-    from msgspec.structs import replace
-
     chosen = contexts.current()
     if chosen is None or not chosen.flag:
         return tuple(findings)
@@ -49,8 +45,6 @@ def findings_with_cluster(findings: Iterable[Finding]) -> tuple[Finding, ...]:
 
 
 def _fix_with_flag(fix: Fix, flag: tuple[str, ...]) -> Fix:
-    from msgspec.structs import replace
-
     is_for_a_host = fix.host and fix.kind != "power-on"  # root needs no flag there
     if is_for_a_host:
         return fix

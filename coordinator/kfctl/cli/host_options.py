@@ -1,14 +1,13 @@
 """The arguments and options with which `status`, `nodes` and `doctor` select hosts."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from kubefort.errors import Refused
-
-if TYPE_CHECKING:
-    from kubefort.model.reports.fleet import HostQuery
-    from kubefort.model.reports.overview import Overview
+lazy from kubefort.model.reports import selector
+lazy from kubefort.model.reports.fleet import HostQuery
+lazy from kubefort.model.reports.overview import Overview
 
 STATES = (
     "NotReady",
@@ -52,9 +51,6 @@ state_option = click.option(
 
 def query_of(role: Any, **fields: Any) -> HostQuery:
     """Return the query for these parameters. Raises InvalidInput for a bad label selector."""
-    from kubefort.model.reports import selector
-    from kubefort.model.reports.fleet import HostQuery
-
     query = HostQuery(role=role or "", **fields)
     selector.parse(query.selector)  # only to raise for a bad selector
     return query

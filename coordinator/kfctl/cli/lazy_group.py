@@ -8,6 +8,7 @@ from typing import Any
 import click
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.text import printable_lines
+lazy from click.shell_completion import CompletionItem
 
 from kfctl.cli import hints
 from kfctl.cli.command_classes import KfctlCommand, KfctlGroup
@@ -119,8 +120,6 @@ class LazyGroup(KfctlGroup):
                 formatter.write_dl([(name.ljust(width), summary) for name, summary in section.items()])
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
-        from click.shell_completion import CompletionItem
-
         commands = [
             CompletionItem(name, help=summary)
             for name, summary in self.summaries.items()

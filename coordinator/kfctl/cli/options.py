@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
+lazy import asyncio
 
 import click
 from kubefort.errors import Refused
@@ -158,6 +159,4 @@ def confirm(question: str) -> None:
 
 def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run the asynchronous part of a command. asyncio is imported here to keep help and completion fast."""
-    import asyncio
-
     return asyncio.run(work)

@@ -11,7 +11,11 @@ from collections.abc import Callable
 from typing import Any, get_args
 
 import click
+from kubefort.errors import InvalidInput
 from kubefort.model.settings import rollout_defaults as defaults
+lazy from kubefort.model.operations.operation import DrainSettings, GateSettings, RolloutOptions
+lazy from kubefort.model.reports import selector
+lazy from msgspec.structs import replace
 
 from kfctl.cli.options import DURATION, Duration, Names
 
@@ -22,8 +26,6 @@ class Workers(Names):
     """A comma-separated list of names or patterns, or one label selector, whose commas join its requirements."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tuple[str, ...]:
-        from kubefort.model.reports import selector
-
         if isinstance(value, str) and selector.is_selector(value):
             selector.parse(value)  # only to raise for a bad selector
             return (value,)
@@ -150,8 +152,6 @@ def rollout_options(function: Command) -> Command:
     )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
-        from kubefort.model.operations.operation import GateSettings, RolloutOptions
-
         gate_command = tuple(values.pop("gate_command"))
         ignored_gates = values.pop("ignore_gates")
         _require_known_gates(ignored_gates)
@@ -196,8 +196,6 @@ def _read_script(path: str) -> str | None:
 
 
 def _require_known_gates(names: tuple[str, ...]) -> None:
-    from kubefort.errors import InvalidInput
-
     valid_names = get_args(defaults.GateName)
     unknown_names = [name for name in names if name not in valid_names]
     if unknown_names:
@@ -241,8 +239,6 @@ def drain_options(function: Command) -> Command:
     )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:
-        from kubefort.model.operations.operation import DrainSettings
-
         drain = DrainSettings(
             timeout_s=values.pop("drain_timeout"),
             on_timeout=values.pop("on_drain_timeout"),
@@ -263,8 +259,6 @@ def node_drain_options(function: Command) -> Command:
     @ignore_workloads_option
     @functools.wraps(function)
     def wrapper(*args: Any, drain: Any, ignore_workloads: tuple[str, ...], **values: Any) -> Any:
-        from msgspec.structs import replace
-
         return function(*args, drain=replace(drain, ignored_workloads=ignore_workloads), **values)
 
     return wrapper

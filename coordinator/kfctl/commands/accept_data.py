@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import click
+lazy from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 
 from kfctl.cli.options import (
     SKIP_PROMPT,
@@ -11,6 +12,8 @@ from kfctl.cli.options import (
     operation_options,
     run,
 )
+lazy from kfctl.actions.hosts.accept_data import accept_disks
+lazy from kfctl.actions.operation import perform
 
 
 @click.command()
@@ -49,11 +52,6 @@ def command(
     """
     if (host and etcd) or (not host and not etcd):
         raise click.UsageError("specify either HOST or --etcd")
-    from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
-
-    from kfctl.actions.hosts.accept_data import accept_disks
-    from kfctl.actions.operation import perform
-
     ask = None if yes or dry_run else confirm
     if host:
         run(accept_disks(config, host, timeout, output, dry_run=dry_run, ask=ask))

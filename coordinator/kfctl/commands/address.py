@@ -17,6 +17,8 @@ from kfctl.cli.options import (
     run,
 )
 from kfctl.cli.rollout_options import rollout_options
+lazy from kfctl.actions.hosts.reconnect import reconnect as reconnect_agent
+lazy from kfctl.actions.hosts.set_address import set_all, set_named
 
 
 @click.group()
@@ -123,8 +125,6 @@ def set_address(
       # Bring back a cluster on another network, and do not wait for w3
       kfctl address set --all --vip 10.1.0.100 --service-addresses 10.1.0.200-10.1.0.220 --skip w3
     """
-    from kfctl.actions.hosts.set_address import set_all, set_named
-
     ask = None if yes else confirm
     everything = RelocateArguments(
         address=advertise_address,
@@ -172,6 +172,4 @@ def reconnect(config: Path, *, address: str, wait: float | None, dry_run: bool, 
       # Wait for a coordinator that is not running yet
       kfctl address reconnect 10.1.0.1 --wait 10m
     """
-    from kfctl.actions.hosts.reconnect import reconnect
-
-    run(reconnect(config, address, wait or 0.0, output, dry_run=dry_run))
+    run(reconnect_agent(config, address, wait or 0.0, output, dry_run=dry_run))

@@ -13,6 +13,7 @@ from kfctl.cli.options import (
     run,
     timeout_option,
 )
+lazy from kfctl.actions.adoption.adopt import AdoptOptions, adopt
 
 
 @click.command()
@@ -69,6 +70,4 @@ def command(
       # Take over the cluster
       kfctl adopt --bundle /root/bundle --yes
     """
-    from kfctl.actions.adoption.adopt import AdoptOptions, adopt
-
     run(adopt(AdoptOptions(context.obj, config, bundle, ignored, yes), timeout, output, dry_run=dry_run))

@@ -3,16 +3,15 @@
 import functools
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from kubefort.model.operations.operation import ApplyArguments, UpgradeArguments
 
 from kfctl.cli.options import ClusterFileOption, Output, ignore_option, mutating, output_option, timeout_option
 from kfctl.cli.source_options import Sources, source_options
 from kfctl.commands.upgrade import bundle_option, upgrade_options
-
-if TYPE_CHECKING:
-    from kubefort.model.operations.operation import UpgradeArguments
+lazy from kfctl.actions.settings.apply import apply, show
 
 
 def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -52,10 +51,6 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
         yes: bool,
         **values: Any,
     ) -> Any:
-        from kubefort.model.operations.operation import ApplyArguments
-
-        from kfctl.actions.settings.apply import apply, show
-
         config: Path = click.get_current_context().obj
         # The file's name and content are filled in when it is read.
         flags = ApplyArguments(

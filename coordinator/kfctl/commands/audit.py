@@ -1,10 +1,14 @@
 """kfctl audit: show who changed what, and who received which credential."""
 
+import time
 from pathlib import Path
 
 import click
+lazy from kubefort.model.text import printable
 
 from kfctl.cli.options import DURATION, Output, output_option
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import clock, columns, echo_json
 
 
 @click.command()
@@ -39,13 +43,6 @@ def command(config: Path, since: float | None, user: str, limit: int, output: Ou
       # Export the whole log
       kfctl audit --limit 0 -o json
     """
-    import time
-
-    from kubefort.model.text import printable
-
-    from kfctl.api.client import call
-    from kfctl.output.formatting import clock, columns, echo_json
-
     start = time.time() - since if since else 0.0
     entries, has_older_entries = call(config, lambda client: client.audit(user, start, limit))
     if has_older_entries:

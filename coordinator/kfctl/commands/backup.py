@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import Output, mutating, output_option, run
+lazy from kfctl.actions.recovery.backup import save
 
 
 @click.command()
@@ -38,6 +39,4 @@ def command(config: Path, *, file: Path, recipient: tuple[str, ...], dry_run: bo
       # Encrypt the backup to a key from age-keygen
       kfctl backup /root/backup.tar --recipient age1...
     """
-    from kfctl.actions.recovery.backup import save
-
     run(save(config, file, recipient, output, dry_run=dry_run))

@@ -2,19 +2,25 @@
 
 import functools
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy from kubefort.kubeadm.upgrades import untested_version_warning
+lazy from kubefort.model.releases import outdated
+lazy from kubefort.model.releases.bundle import Architecture, Manifest, read_manifest
+lazy from kubefort.model.versions import parse
 
 from kfctl.cli import contexts
 from kfctl.cli.options import ClusterFileOption, Output, mutating, output_option
 from kfctl.cli.source_options import Sources, source_options
-
-if TYPE_CHECKING:
-    from kubefort.model.releases.bundle import Architecture, Manifest
-
-    from kfctl.bundle.addons import ClusterConfigFile
-    from kfctl.bundle.create import BundleContents
+lazy from kfctl.actions.upgrades import bundles
+lazy from kfctl.api.client import call
+lazy from kfctl.bundle.addons import ClusterConfigFile
+lazy from kfctl.bundle.create import BundleContents, own_architecture
+lazy from kfctl.bundle.create import create as create_bundle
+lazy from kfctl.bundle.patches import Patches
+lazy from kfctl.bundle.registry import Reference
+lazy from kfctl.bundle.verify import verify
+lazy from kfctl.output.formatting import columns, echo_json, print_result, size
 
 
 @click.group()
@@ -44,11 +50,6 @@ def add(config: Path, *, directory: Path, dry_run: bool, output: Output) -> None
       # Add a bundle before an upgrade
       kfctl bundle add /root/bundle
     """
-    from kfctl.actions.upgrades import bundles
-    from kfctl.api.client import call
-    from kfctl.bundle.verify import verify
-    from kfctl.output.formatting import print_result
-
     if dry_run:
         version = verify(directory).kubernetes_version
         text = f"would add the bundle for {version} to the coordinator; all files verified"
@@ -71,9 +72,6 @@ def list_bundles(config: Path, output: Output) -> None:
       # Show which Kubernetes and etcd versions are available
       kfctl bundle list
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import columns, echo_json, size
-
     bundles = call(config, lambda client: client.bundles())
     if output == "json":
         echo_json(
@@ -193,13 +191,6 @@ def create(
       # Create a bundle for ARM hosts that have their own containerd
       kfctl bundle create v1.36.7 --architecture arm64 --containerd none
     """
-    from kubefort.model.releases.bundle import read_manifest
-
-    from kfctl.bundle.addons import ClusterConfigFile
-    from kfctl.bundle.create import BundleContents, create, own_architecture
-    from kfctl.bundle.patches import Patches
-    from kfctl.output.formatting import print_result
-
     # A laptop's architecture says nothing about that of the hosts.
     if architecture is None and base is None and contexts.is_standalone():
         raise click.UsageError("pass --architecture with the CPU architecture of the cluster's hosts")
@@ -230,7 +221,7 @@ def create(
         _print_planned_downloads(contents, directory, sources, output)
         return
 
-    manifest = create(contents, directory, sources, note)
+    manifest = create_bundle(contents, directory, sources, note)
     file_count = len(manifest.artifacts)
     print_result(
         output,
@@ -253,10 +244,6 @@ def _default_version(base: Manifest | None, config: ClusterConfigFile | None) ->
 
 def _version_warnings(contents: BundleContents, base: Manifest | None) -> list[str]:
     """Return warnings about outdated or untested releases that would be downloaded."""
-    from kubefort.kubeadm.upgrades import untested_version_warning
-    from kubefort.model.releases import outdated
-    from kubefort.model.versions import parse
-
     warnings: list[str | None] = [outdated.warning("Kubernetes", contents.version)]
     # A base bundle of the same version brings its own containerd.
     keeps_runtime_of_base = base is not None and base.kubernetes_version == contents.version
@@ -269,9 +256,6 @@ def _version_warnings(contents: BundleContents, base: Manifest | None) -> list[s
 
 
 def _print_planned_downloads(contents: BundleContents, directory: Path, sources: Sources, output: Output) -> None:
-    from kfctl.bundle.registry import Reference
-    from kfctl.output.formatting import print_result
-
     origins = [sources.registry, sources.binaries, sources.github, sources.helm]
     origins += [str(Reference.parse(image)) for image in contents.images]
     if contents.config:

@@ -2,12 +2,16 @@
 
 import functools
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import click
 from click.core import ParameterSource
 from kubefort.model.settings.keys import STEPS, Key
 from kubefort.model.settings.rollout_defaults import TOKEN_REFRESH_S
+lazy from kubefort.model.operations import operation
+lazy from kubefort.model.operations.operation import ImportArguments, RenewArguments, RolloutOptions
+lazy from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
+lazy from kubefort.system import files
 
 from kfctl.cli.options import (
     SKIP_PROMPT,
@@ -19,9 +23,11 @@ from kfctl.cli.options import (
     run,
 )
 from kfctl.cli.rollout_options import duration_option, rollout_options, selector_option
-
-if TYPE_CHECKING:
-    from kubefort.model.operations.operation import RolloutOptions
+lazy from kfctl.actions.hosts.selection import select_hosts
+lazy from kfctl.actions.operation import perform
+lazy from kfctl.api.client import call
+lazy from kfctl.output.certificates import page, read, rows
+lazy from kfctl.output.formatting import columns, echo_json
 
 CA_NAMES: tuple[Key, ...] = ("kubernetes", "etcd", "front-proxy")
 KEYS = ("ca", "sa-key", "encryption-key", "snapshot-key", "fleet-ca", "vip-key")
@@ -65,12 +71,6 @@ def list_(config: Path, hosts: tuple[str, ...], output: Output) -> None:
       # List the certificates on one host
       kfctl certs list --host cp1
     """
-    from kubefort.model.reports.fleet import HostQuery
-
-    from kfctl.api.client import call
-    from kfctl.output.certificates import page, rows
-    from kfctl.output.formatting import echo_json
-
     overview = call(config, lambda client: client.overview(HostQuery(names=hosts)))
     certificates = rows(overview, hosts)
     if output == "json":
@@ -115,11 +115,6 @@ def renew(
       # Renew the certificates on one host
       kfctl certs renew --host cp1
     """
-    from kubefort.model.operations.operation import RenewArguments
-
-    from kfctl.actions.hosts.selection import select_hosts
-    from kfctl.actions.operation import perform
-
     hosts = run(select_hosts(config, hosts, selector, role="control-plane"))
     arguments = rollout.applied_to(RenewArguments(hosts=hosts))
     run(perform(config, "renew", arguments, timeout, output, dry_run=dry_run))
@@ -147,12 +142,6 @@ def csr(config: Path, output_dir: Path | None, output: Output) -> None:
       # Export the pending CSRs
       kfctl certs csr --output-dir /root/csrs
     """
-    from kubefort.model.reports.fleet import NO_HOSTS
-    from kubefort.system import files
-
-    from kfctl.api.client import call
-    from kfctl.output.formatting import columns, echo_json
-
     requests = call(config, lambda client: client.overview(NO_HOSTS)).csrs
     if output_dir is not None:
         for request in requests:
@@ -183,11 +172,6 @@ def import_(config: Path, *, paths: tuple[Path, ...], dry_run: bool, output: Out
       # Import a signed certificate
       kfctl certs import /root/signed/cp1.apiserver.crt
     """
-    from kubefort.model.operations.operation import ImportArguments
-
-    from kfctl.actions.operation import perform
-    from kfctl.output.certificates import read
-
     arguments = ImportArguments({str(path): read(path) for path in paths})
     run(perform(config, "import-certificates", arguments, 60.0, output, dry_run=dry_run))
 
@@ -273,10 +257,6 @@ def rotate(
       # Start the rotation, then ask every operator to run any kfctl command
       kfctl certs rotate fleet-ca --until use
     """
-    from kubefort.model.operations import operation
-
-    from kfctl.actions.operation import perform
-
     _require_applicable_flags(context, key)
     start = functools.partial(perform, context.obj, timeout=timeout, dry_run=dry_run, output=output)
     ask = None if yes or dry_run else confirm

@@ -1,6 +1,7 @@
 """kfctl completion: print a shell completion script."""
 
 import click
+lazy from click.shell_completion import get_completion_class
 
 
 @click.command()
@@ -17,8 +18,6 @@ def command(context: click.Context, shell: str) -> None:
       # Enable completion in the current bash session
       source <(kfctl completion bash)
     """
-    from click.shell_completion import get_completion_class
-
     completion_class = get_completion_class(shell)
     assert completion_class is not None
     completion = completion_class(context.find_root().command, {}, "kfctl", "_KFCTL_COMPLETE")

@@ -2,11 +2,19 @@
 
 from collections.abc import Callable
 from pathlib import Path
+lazy import json
 
 import click
+lazy from kubefort.config import loader
+lazy from kubefort.config.kubectl_yaml import dump
+lazy from kubefort.config.template import defaults
 
 from kfctl.cli.options import ClusterFileOption, Output, output_option, run
 from kfctl.commands.apply import apply_options
+lazy from kfctl.actions.settings.edit import edit as edit_cluster
+lazy from kfctl.actions.settings.validate import validate as check
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import print_result
 
 
 @click.group()
@@ -37,12 +45,6 @@ def view(config: Path, output: str) -> None:
       # Save the configuration, to edit and apply it
       kfctl config view > cluster.yaml
     """
-    import json
-
-    from kubefort.config.kubectl_yaml import dump
-
-    from kfctl.api.client import call
-
     data = call(config, lambda client: client.cluster_file())
     text = json.dumps(data, indent=2, ensure_ascii=False) if output == "json" else dump(data, sort_keys=False)
     click.echo(text.rstrip("\n"))
@@ -69,9 +71,7 @@ def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool
       # Preview a change
       kfctl config edit --dry-run
     """
-    from kfctl.actions.settings.edit import edit
-
-    edit(config, output, apply_file)
+    edit_cluster(config, output, apply_file)
 
 
 @command.command("print-defaults")
@@ -83,8 +83,6 @@ def print_defaults() -> None:
       # Start a new configuration file
       kfctl config print-defaults > cluster.yaml
     """
-    from kubefort.config.template import defaults
-
     click.echo(defaults(), nl=False)
 
 
@@ -111,9 +109,6 @@ def validate(file: Path | None, flag_file: Path | None, bundle: Path | None, out
       # Also accept flags that are newer than this version of Kubefort
       kfctl config validate cluster.yaml --bundle /root/bundle
     """
-    from kfctl.actions.settings.validate import validate as check
-    from kfctl.output.formatting import print_result
-
     if file is not None and flag_file is not None:
         raise click.UsageError(f"found both {file} and {flag_file}, expected one file")
     file = file or flag_file
@@ -136,6 +131,4 @@ def schema() -> None:
       # Save the schema
       kfctl config schema > cluster.schema.json
     """
-    from kubefort.config.loader import schema
-
-    click.echo(schema(), nl=False)
+    click.echo(loader.schema(), nl=False)

@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import Names, Output, mutating, output_option, run
+lazy from kfctl.actions.recovery.leaderless import ask_and_take_over
 
 
 @click.group()
@@ -42,8 +43,6 @@ def take_over(config: Path, *, without: tuple[tuple[str, ...], ...], yes: bool, 
       # Take over while cp3 is powered off
       kfctl coordinator take-over --without cp3
     """
-    from kfctl.actions.recovery.leaderless import ask_and_take_over
-
     # The flag can be repeated, and each value is a list of names.
     left_out_hosts = [name for names in without for name in names]
     run(ask_and_take_over(config, left_out_hosts, output, yes=yes, dry_run=dry_run))

@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import Output, output_option, run
+lazy from kfctl.actions.diagnostics.dashboard import serve
 
 
 @click.command()
@@ -27,7 +28,5 @@ def command(config: Path, port: int | None, output: Output) -> None:
       # Serve it on a remote host, after `ssh -L 8440:127.0.0.1:8440 HOST`
       kfctl dashboard --port 8440
     """
-    from kfctl.actions.diagnostics.dashboard import serve
-
     with contextlib.suppress(KeyboardInterrupt):
         run(serve(config, port or 0, output))

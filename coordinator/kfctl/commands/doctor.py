@@ -1,14 +1,17 @@
 """kfctl doctor: diagnose problems and suggest fixes."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from kubefort.diagnosis.cluster import healthy
+lazy from kubefort.model.reports.health import Finding
+lazy from kubefort.model.text import printable, printable_lines
 
 from kfctl.cli.host_options import host_selectors, query_of
 from kfctl.cli.options import Output, output_option, run
-
-if TYPE_CHECKING:
-    from kubefort.model.reports.health import Finding
+lazy from kfctl.actions.diagnostics.doctor import examine
+lazy from kfctl.cli.exit_codes import FAILED
+lazy from kfctl.output.formatting import echo_json
 
 _MAX_MESSAGE_LENGTH = 5000
 
@@ -39,12 +42,6 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
       # In a large cluster, have only the workers of one zone check themselves
       kfctl doctor -l zone=a
     """
-    from kubefort.diagnosis.cluster import healthy
-
-    from kfctl.actions.diagnostics.doctor import examine
-    from kfctl.cli.exit_codes import FAILED
-    from kfctl.output.formatting import echo_json
-
     findings = run(examine(context.obj, query_of(**selectors, limit=0), quiet=output == "json"))
     if output == "json":
         echo_json(findings)
@@ -58,8 +55,6 @@ def command(context: click.Context, /, output: Output, **selectors: Any) -> None
 
 
 def _print_finding(finding: Finding) -> None:
-    from kubefort.model.text import printable, printable_lines
-
     message = f"{finding.host}: {finding.message}" if finding.host else finding.message
     click.echo(click.style(f"{finding.severity}: ", bold=True) + printable(message, _MAX_MESSAGE_LENGTH))
     # A cause can quote text from a host, so mark its further lines: they must not look like a fix.

@@ -3,6 +3,13 @@
 from pathlib import Path
 
 import click
+lazy from kubefort.model.operations.etcd_operation import (
+    DeleteSnapshotArguments,
+    FetchSnapshotArguments,
+    RebuildEtcdArguments,
+    SnapshotArguments,
+    VerifySnapshotArguments,
+)
 
 from kfctl.cli.options import (
     SKIP_PROMPT,
@@ -13,6 +20,12 @@ from kfctl.cli.options import (
     output_option,
     run,
 )
+lazy from kfctl.actions.operation import perform
+lazy from kfctl.actions.recovery.full_etcd import QuotaRaise
+lazy from kfctl.actions.recovery.leaderless import defragment, snapshots
+lazy from kfctl.api.client import connect
+lazy from kfctl.local import staging
+lazy from kfctl.output.formatting import clock, columns, echo_json, size
 
 
 @click.group()
@@ -43,10 +56,6 @@ def rebuild(config: Path, *, host: str, force: bool, timeout: float, dry_run: bo
       # Rebuild the member on cp2
       kfctl etcd rebuild cp2
     """
-    from kubefort.model.operations.etcd_operation import RebuildEtcdArguments
-
-    from kfctl.actions.operation import perform
-
     run(perform(config, "rebuild-etcd", RebuildEtcdArguments(host, force), timeout, output, dry_run=dry_run))
 
 
@@ -78,9 +87,6 @@ def defrag(config: Path, *, quota: int | None, timeout: float, dry_run: bool, ou
       # Make space in an etcd that is full of current objects
       kfctl etcd defrag --quota 4Gi
     """
-    from kfctl.actions.recovery.full_etcd import QuotaRaise
-    from kfctl.actions.recovery.leaderless import defragment
-
     if quota is None:
         run(defragment(config, timeout, output, dry_run=dry_run))
     else:
@@ -117,10 +123,6 @@ def save(config: Path, *, name: str, timeout: float, dry_run: bool, output: Outp
       # Save a snapshot and keep it
       kfctl etcd snapshot save before-migration
     """
-    from kubefort.model.operations.etcd_operation import SnapshotArguments
-
-    from kfctl.actions.operation import perform
-
     run(perform(config, "etcd-snapshot", SnapshotArguments(name), timeout, output, dry_run=dry_run))
 
 
@@ -150,12 +152,6 @@ def add(config: Path, *, source: str, name: str, from_s3: bool, timeout: float, 
       # Download one of them
       kfctl etcd snapshot add --from-s3 etcd-20261222T060000Z
     """
-    from kubefort.model.operations.etcd_operation import FetchSnapshotArguments, SnapshotArguments
-
-    from kfctl.actions.operation import perform
-    from kfctl.api.client import connect
-    from kfctl.local import staging
-
     # With --from-s3 there is no FILE, so click puts NAME into `source`, and `name` stays empty.
     has_both_file_and_s3 = from_s3 and bool(name)
     has_neither_file_nor_s3 = not from_s3 and not source
@@ -195,9 +191,6 @@ def list_snapshots(config: Path, output: Output) -> None:
       # List all snapshots
       kfctl etcd snapshot list
     """
-    from kfctl.actions.recovery.leaderless import snapshots
-    from kfctl.output.formatting import clock, columns, echo_json, size
-
     records = run(snapshots(config))
     if output == "json":
         echo_json(records)
@@ -235,10 +228,6 @@ def verify(config: Path, *, name: str, timeout: float, dry_run: bool, output: Ou
       # Verify a snapshot
       kfctl etcd snapshot verify before-migration
     """
-    from kubefort.model.operations.etcd_operation import VerifySnapshotArguments
-
-    from kfctl.actions.operation import perform
-
     run(perform(config, "etcd-snapshot-verify", VerifySnapshotArguments(name), timeout, output, dry_run=dry_run))
 
 
@@ -256,10 +245,6 @@ def delete(config: Path, *, name: str, yes: bool, timeout: float, dry_run: bool,
       # Delete a snapshot
       kfctl etcd snapshot delete before-migration
     """
-    from kubefort.model.operations.etcd_operation import DeleteSnapshotArguments
-
-    from kfctl.actions.operation import perform
-
     if not yes and not dry_run:
         confirm(f"Permanently delete all copies of snapshot {name}?")
     run(perform(config, "etcd-snapshot-delete", DeleteSnapshotArguments(name), timeout, output, dry_run=dry_run))

@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import Output, output_option, run
+lazy from kfctl.actions.diagnostics.events import show_events
 
 
 @click.command()
@@ -26,6 +27,4 @@ def command(config: Path, *, follow: bool, host: str, output: Output) -> None:
       # Stream the events of one host
       kfctl events -f --host cp1
     """
-    from kfctl.actions.diagnostics.events import show_events
-
     run(show_events(config, host, output, follow=follow))

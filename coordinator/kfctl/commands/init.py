@@ -15,6 +15,8 @@ from kfctl.cli.options import (
     run,
 )
 from kfctl.cli.source_options import Sources, source_options
+lazy from kfctl.actions.setup.init import dry_init, init, with_bundle, with_proxy
+lazy from kfctl.actions.setup.init_config import InitOptions
 
 
 @click.command()
@@ -138,9 +140,6 @@ def command(
       # Create a cluster from a configuration file, without internet access
       kfctl init --bundle /root/bundle --config cluster.yaml
     """
-    from kfctl.actions.setup.init import dry_init, init, with_bundle, with_proxy
-    from kfctl.actions.setup.init_config import InitOptions
-
     options = InitOptions(
         operator_config=context.obj,
         cluster_file=config,

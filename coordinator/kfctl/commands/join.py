@@ -12,6 +12,8 @@ from kfctl.cli.options import (
     operation_options,
     run,
 )
+lazy from kfctl.actions.setup.join import JoinOptions, dry_join, join
+lazy from kfctl.local.enrolment import JoinTarget
 
 TOKEN_VARIABLE = "KUBEFORT_TOKEN"  # noqa: S105 - a name
 _MAX_TOKEN_FILE_BYTES = 4096
@@ -90,9 +92,6 @@ def command(
       # Wait up to an hour for a coordinator that is not running yet
       kfctl join 10.0.0.1 --token-file - --ca-cert-hash sha256:1f2e... --wait 1h
     """
-    from kfctl.actions.setup.join import JoinOptions, dry_join, join
-    from kfctl.local.enrolment import JoinTarget
-
     token = read_token(token, token_file)
     target, *other_targets = [JoinTarget.parse(coordinator, token, ca_cert_hash) for coordinator in address.split(",")]
     options = JoinOptions(target, advertise_address, ignored, wait or 0.0, tuple(other_targets))

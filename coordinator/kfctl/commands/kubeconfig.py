@@ -3,8 +3,11 @@
 from pathlib import Path
 
 import click
+from kubefort.errors import Refused
+lazy from kubefort.system import files
 
 from kfctl.cli.options import DURATION, run
+lazy from kfctl.actions.access.kubeconfig import access, issue
 
 
 @click.command()
@@ -44,11 +47,6 @@ def command(config: Path, user: str | None, groups: tuple[str, ...], ttl: float 
       # Give alice the rights of the group developers for 8 hours
       kfctl kubeconfig --user alice --group developers --ttl 8h --output-file alice.conf
     """
-    from kubefort.errors import Refused
-    from kubefort.system import files
-
-    from kfctl.actions.access.kubeconfig import access, issue
-
     if groups and user is None:
         raise click.UsageError("--group requires --user")
     content, summary = run(issue(config, user, groups, ttl or 0.0))

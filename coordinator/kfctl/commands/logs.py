@@ -1,8 +1,11 @@
 """kfctl logs: print the logs of a cluster component."""
 
 import click
+lazy from kubefort.model.hosts.log import LogQuery
 
 from kfctl.cli.options import DURATION, Output, output_option, run
+lazy from kfctl.actions.diagnostics.logs import show_logs
+lazy from kfctl.cli.exit_codes import FAILED
 
 
 @click.command()
@@ -57,11 +60,6 @@ def command(
     """
     if follow and previous:
         raise click.UsageError("--follow and --previous cannot be used together")
-    from kubefort.model.hosts.log import LogQuery
-
-    from kfctl.actions.diagnostics.logs import show_logs
-    from kfctl.cli.exit_codes import FAILED
-
     query = LogQuery(component, follow=follow, tail=tail, previous=previous)
     selected = tuple(dict.fromkeys(hosts))
     succeeded = run(show_logs(context.obj, query, selected, ago=since, timestamps=timestamps, output=output))

@@ -5,6 +5,8 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import Output, mutating, output_option, run
+lazy from kfctl.actions.access import metrics
+lazy from kfctl.output.formatting import print_result
 
 
 @click.group()
@@ -39,9 +41,6 @@ def setup(config: Path, *, directory: Path, name: str, group: str, dry_run: bool
       # Create the credentials, and a file for scrape_config_files in prometheus.yml
       kfctl metrics setup /etc/prometheus/kubefort --group prometheus > /etc/prometheus/kubefort.yml
     """
-    from kfctl.actions.access import metrics
-    from kfctl.output.formatting import print_result
-
     result = run(metrics.setup(config, directory.absolute(), name, group, dry_run=dry_run))
     if dry_run:
         verb = "would create" if result.created else "would update"

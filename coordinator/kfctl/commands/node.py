@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import click
+from kubefort.errors import Refused
 from kubefort.model.document import Document
 from kubefort.model.operations.operation import (
     DrainSettings,
@@ -12,6 +13,7 @@ from kubefort.model.operations.operation import (
     ResetArguments,
 )
 from kubefort.model.operations.power_record import FenceArguments, PowerArguments
+lazy from kubefort.model.reports.fleet import HostQuery
 
 from kfctl.cli.options import (
     DURATION,
@@ -25,6 +27,12 @@ from kfctl.cli.options import (
 )
 from kfctl.cli.rollout_options import node_drain_options
 from kfctl.commands.restart import reboot
+lazy from kfctl.actions.hosts import membership
+lazy from kfctl.actions.hosts.power import power_on, show
+lazy from kfctl.actions.operation import perform
+lazy from kfctl.actions.setup.labels import labels_of, taints_of
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import duration, print_result
 
 
 @click.group()
@@ -95,8 +103,6 @@ def drain(
       # Delete the pods that could not be evicted within 5 minutes
       kfctl node drain w1 --drain-timeout 5m --on-drain-timeout delete
     """
-    from kfctl.actions.hosts import membership
-
     if dry_run:
         _perform(config, "drain", NodeArguments(host, drain), timeout, output, dry_run=dry_run)
     else:
@@ -119,8 +125,6 @@ def label(config: Path, *, host: str, labels: tuple[str, ...], timeout: float, d
       # Set the label disk and remove the label zone
       kfctl node label w1 disk=ssd zone-
     """
-    from kfctl.actions.setup.labels import labels_of
-
     _perform(config, "label", LabelArguments(host, NodeChange(labels_of(labels))), timeout, output, dry_run=dry_run)
 
 
@@ -142,8 +146,6 @@ def taint(config: Path, *, host: str, taints: tuple[str, ...], timeout: float, d
       # Remove the taint
       kfctl node taint w1 dedicated-
     """
-    from kfctl.actions.setup.labels import taints_of
-
     added, removed = taints_of(taints)
     _perform(
         config,
@@ -218,8 +220,6 @@ def remove(
       # Remove the failed cp2, and print the join command for cp4
       kfctl node remove cp2 --replace-with cp4
     """
-    from kfctl.actions.hosts import membership
-
     if successor and force:
         raise click.UsageError("--replace-with cannot be used with --force")
     # A host that is being replaced has failed, so its pods cannot be evicted.
@@ -251,9 +251,6 @@ def revoke(config: Path, *, host: str, yes: bool, dry_run: bool, output: Output)
       # Revoke the agent certificate of w1
       kfctl node revoke w1
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import print_result
-
     if dry_run:
         _require_host(config, host)
         print_result(output, f"would revoke the agent certificate of {host}", "dry-run", host=host)
@@ -280,9 +277,7 @@ def readmit(config: Path, *, host: str, dry_run: bool, output: Output) -> None:
       # Print the command that readmits w1
       kfctl node readmit w1
     """
-    from kfctl.actions.hosts.membership import readmit
-
-    run(readmit(config, host, output, dry_run=dry_run))
+    run(membership.readmit(config, host, output, dry_run=dry_run))
 
 
 @command.command()
@@ -353,8 +348,6 @@ def status(config: Path, host: str, output: Output) -> None:
       # Show the power state of w1
       kfctl node power status w1
     """
-    from kfctl.actions.hosts.power import show
-
     run(show(config, host, output))
 
 
@@ -374,8 +367,6 @@ def on(config: Path, *, host: str, force: bool, timeout: float, dry_run: bool, o
       # Power on w1
       kfctl node power on w1
     """
-    from kfctl.actions.hosts.power import power_on
-
     run(power_on(config, PowerArguments(host, "on", force=force), timeout, output, dry_run=dry_run))
 
 
@@ -469,17 +460,12 @@ def _cut_power(
     yes: bool,
     dry_run: bool,
 ) -> None:
-    from kfctl.actions.operation import perform
-
     kind = "node-power" if isinstance(arguments, PowerArguments) else "node-fence"
     run(perform(config, kind, arguments, timeout, output, dry_run=dry_run, ask=None if yes else confirm))
 
 
 def _set_pause(config: Path, host: str, seconds: float, output: Output, *, dry_run: bool) -> None:
     """Pause reconciliation on a host for `seconds`. 0 ends a pause."""
-    from kfctl.api.client import call
-    from kfctl.output.formatting import duration, print_result
-
     if dry_run:
         _require_host(config, host)
         text = f"would pause {host} for {duration(seconds)}" if seconds else f"would unpause {host}"
@@ -494,17 +480,10 @@ def _set_pause(config: Path, host: str, seconds: float, output: Output, *, dry_r
 
 def _require_host(config: Path, host: str) -> None:
     """Raise Refused unless the coordinator knows the host."""
-    from kubefort.errors import Refused
-    from kubefort.model.reports.fleet import HostQuery
-
-    from kfctl.api.client import call
-
     overview = call(config, lambda client: client.overview(HostQuery(names=(host,))))
     if not overview.hosts:
         raise Refused(f"host {host} not found", "run `kfctl nodes` to list the hosts")
 
 
 def _perform(config: Path, kind: str, arguments: Document, timeout: float, output: Output, *, dry_run: bool) -> None:
-    from kfctl.actions.operation import perform
-
     run(perform(config, kind, arguments, timeout, output, dry_run=dry_run))

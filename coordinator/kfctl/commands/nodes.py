@@ -7,6 +7,9 @@ import click
 
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
 from kfctl.cli.options import Output, output_option
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import echo_json
+lazy from kfctl.output.status import SCREENFUL, counts, hosts
 
 
 @click.command()
@@ -32,10 +35,6 @@ def command(config: Path, /, output: Output, **selectors: Any) -> None:
       # Print the full status of every host
       kfctl nodes -o json
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import echo_json
-    from kfctl.output.status import SCREENFUL, counts, hosts
-
     query = query_of(**selectors)
     overview = call(config, lambda client: client.overview(query))
     require_found(overview)

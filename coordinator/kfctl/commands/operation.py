@@ -1,9 +1,11 @@
 """kfctl operation: list, watch, pause, resume or abort operations."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+from kubefort.errors import Refused
+lazy from kubefort.model.operations.operation import OperationState
+lazy from kubefort.model.reports.fleet import NO_HOSTS
 
 from kfctl.cli.options import (
     Output,
@@ -15,9 +17,9 @@ from kfctl.cli.options import (
     timeout_option,
 )
 from kfctl.cli.rollout_options import ignore_workloads_option
-
-if TYPE_CHECKING:
-    from kubefort.model.operations.operation import OperationState
+lazy from kfctl.actions.operation import only_candidate, resume_operation, watch_operation
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import clock, columns, duration, echo_json, print_result
 
 
 @click.group()
@@ -47,11 +49,6 @@ def list_operations(config: Path, output: Output) -> None:
       # Find the ID of a failed operation
       kfctl operation list
     """
-    from kubefort.model.reports.fleet import NO_HOSTS
-
-    from kfctl.api.client import call
-    from kfctl.output.formatting import columns, echo_json
-
     overview = call(config, lambda client: client.overview(NO_HOSTS))
     operations = sorted(overview.operations, key=lambda operation: operation.created)
     if output == "json":
@@ -63,8 +60,6 @@ def list_operations(config: Path, output: Output) -> None:
 
 
 def _row(operation: OperationState, now: float) -> tuple[str, ...]:
-    from kfctl.output.formatting import clock, duration
-
     started = ""
     elapsed = ""
     if operation.status != "queued":
@@ -109,8 +104,6 @@ def watch(config: Path, id: str | None, timeout: float, output: Output) -> None:
       # Watch the running operation
       kfctl operation watch
     """
-    from kfctl.actions.operation import watch_operation
-
     run(watch_operation(config, id, timeout, output))
 
 
@@ -132,9 +125,6 @@ def abort(config: Path, *, id: str | None, dry_run: bool, output: Output) -> Non
       # Abort a join
       kfctl operation abort join-4
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import print_result
-
     id = id or _only_candidate_id(config, "abort")
     if dry_run:
         _print_dry_run(config, "abort", id, output)
@@ -160,9 +150,6 @@ def pause(config: Path, *, id: str | None, dry_run: bool, output: Output) -> Non
       # Pause an upgrade
       kfctl operation pause upgrade-7
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import print_result
-
     id = id or _only_candidate_id(config, "pause")
     if dry_run:
         _print_dry_run(config, "pause", id, output)
@@ -204,8 +191,6 @@ def resume(
       # Resume an upgrade, and no longer wait for the pods of one workload
       kfctl operation resume upgrade-7 --ignore-workloads shop/web
     """
-    from kfctl.actions.operation import resume_operation
-
     id = id or _only_candidate_id(config, "resume")
     if dry_run:
         _print_dry_run(config, "resume", id, output)
@@ -215,22 +200,11 @@ def resume(
 
 def _only_candidate_id(config: Path, verb: str) -> str:
     """Return the ID of the one operation to which `verb` applies, for a command without an ID."""
-    from kubefort.model.reports.fleet import NO_HOSTS
-
-    from kfctl.actions.operation import only_candidate
-    from kfctl.api.client import call
-
     return only_candidate(call(config, lambda client: client.overview(NO_HOSTS)).operations, verb)
 
 
 def _print_dry_run(config: Path, verb: str, id: str, output: Output) -> None:
     """Print the dry-run result of `verb` for operation `id`, with its remaining phases."""
-    from kubefort.errors import Refused
-    from kubefort.model.reports.fleet import NO_HOSTS
-
-    from kfctl.api.client import call
-    from kfctl.output.formatting import print_result
-
     overview = call(config, lambda client: client.overview(NO_HOSTS))
     operation = next((listed for listed in overview.operations if listed.id == id), None)
     if operation is None:

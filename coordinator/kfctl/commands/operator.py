@@ -5,6 +5,9 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import SKIP_PROMPT, Output, confirm, mutating, output_option
+lazy from kfctl.actions.access import operators
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import columns, echo_json, print_result
 
 ROLES = ["viewer", "operator", "admin"]
 _FILE = click.Path(path_type=Path, dir_okay=False)
@@ -34,9 +37,6 @@ def list_operators(config: Path, output: Output) -> None:
       # List the operators
       kfctl operator list
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import columns, echo_json
-
     operators = call(config, lambda client: client.operators())
     if output == "json":
         echo_json(
@@ -75,9 +75,6 @@ def request(config: Path, *, dry_run: bool, output: Output) -> None:
       # Ask for access to a cluster, and call it prod on this machine
       kfctl --context prod operator request > alice.csr
     """
-    from kfctl.actions.access import operators
-    from kfctl.output.formatting import print_result
-
     csr = operators.request(config, dry_run=dry_run)
     key = str(operators.key_file(config))
     if dry_run:
@@ -103,10 +100,6 @@ def create(config: Path, *, name: str, role: str, csr: Path, dry_run: bool, outp
       # Create an operator who can manage workers
       kfctl operator create alice --role operator --csr alice.csr > alice.json
     """
-    from kfctl.actions.access import operators
-    from kfctl.api.client import call
-    from kfctl.output.formatting import echo_json, print_result
-
     grant = call(config, lambda client: operators.create(client, name, role, csr, dry_run=dry_run))
     if dry_run:
         print_result(output, f"would create {name} with the role {role}", "dry-run", operator=name)
@@ -130,9 +123,6 @@ def accept(config: Path, *, file: Path, dry_run: bool, output: Output) -> None:
       # Start using the certificate
       kfctl operator accept alice.json
     """
-    from kfctl.actions.access import operators
-    from kfctl.output.formatting import print_result
-
     name = operators.accept(config, file, dry_run=dry_run)
     if dry_run:
         print_result(output, f"would write {config} for {name}", "dry-run", operator=name)
@@ -158,9 +148,6 @@ def set_role(config: Path, *, name: str, role: str, force: bool, dry_run: bool, 
       # Make an operator read-only
       kfctl operator set-role alice viewer
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import print_result
-
     tokens = call(config, lambda client: client.set_operator_role(name, role, force=force, dry_run=dry_run))
     verb = "would give" if dry_run else "gave"
     text = f"{verb} {name} the role {role}{_deleted_tokens_clause(tokens, dry_run=dry_run)}"
@@ -184,9 +171,6 @@ def revoke(config: Path, *, name: str, force: bool, yes: bool, dry_run: bool, ou
       # Revoke an operator
       kfctl operator revoke admin@laptop
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import print_result
-
     if not dry_run and not yes:
         confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
     response = call(config, lambda client: client.revoke_operator(name, force=force, dry_run=dry_run))

@@ -1,15 +1,17 @@
 """kfctl plan: show pending changes."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy from kubefort.model.reports.fleet import STATES, HostQuery
+lazy from kubefort.model.reports.overview import HostOverview
 
 from kfctl.cli.options import ClusterFileOption, Output, output_option
 from kfctl.cli.source_options import Sources, source_options
-
-if TYPE_CHECKING:
-    from kubefort.model.reports.overview import HostOverview
+lazy from kfctl.actions.settings.apply import show
+lazy from kfctl.api.client import call
+lazy from kfctl.cli.exit_codes import CHANGES, FAILED
+lazy from kfctl.output.formatting import echo_json
 
 MAX_UNKNOWN = 20
 
@@ -42,15 +44,7 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
       # Preview a configuration change
       kfctl plan -f cluster.yaml
     """
-    from kubefort.model.reports.fleet import STATES, HostQuery
-
-    from kfctl.api.client import call
-    from kfctl.cli.exit_codes import CHANGES, FAILED
-    from kfctl.output.formatting import echo_json
-
     if file is not None:
-        from kfctl.actions.settings.apply import show
-
         if show(context.obj, file, sources, output):
             context.exit(CHANGES)
         return

@@ -9,6 +9,8 @@ from kfctl.cli.options import (
     operation_options,
     run,
 )
+lazy from kfctl.actions.hosts.reset_local import clean
+lazy from kfctl.output.formatting import print_result
 
 
 @click.command()
@@ -29,9 +31,6 @@ def command(*, yes: bool, timeout: float, dry_run: bool, output: Output) -> None
       # Clean up this host after its cluster is gone
       kfctl reset
     """
-    from kfctl.actions.hosts.reset_local import clean
-    from kfctl.output.formatting import print_result
-
     if dry_run:
         text = "would stop all cluster components on this host and remove the files that the agent created"
         print_result(output, text, "dry-run")

@@ -1,10 +1,11 @@
 """kfctl restart and kfctl node reboot: restart a component, or whole hosts, in a rollout."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from kubefort.model.settings.rollout_defaults import REBOOT_TIMEOUT_S
+lazy from kubefort.model.operations.operation import DrainSettings, RestartArguments, RolloutOptions
+lazy from kubefort.model.operations.reboot import RebootArguments
 
 from kfctl.cli.options import (
     SKIP_PROMPT,
@@ -13,9 +14,9 @@ from kfctl.cli.options import (
     run,
 )
 from kfctl.cli.rollout_options import drain_options, duration_option, rollout_options, selector_option
-
-if TYPE_CHECKING:
-    from kubefort.model.operations.operation import DrainSettings, RolloutOptions
+lazy from kfctl.actions.hosts.reboot import reboot as reboot_hosts
+lazy from kfctl.actions.hosts.selection import select_hosts
+lazy from kfctl.actions.operation import perform
 
 
 @click.command()
@@ -62,11 +63,6 @@ def command(
       # Restart all kubelets, a tenth of the workers at a time
       kfctl restart kubelet --max-unavailable 10%
     """
-    from kubefort.model.operations.operation import RestartArguments
-
-    from kfctl.actions.hosts.selection import select_hosts
-    from kfctl.actions.operation import perform
-
     hosts = run(select_hosts(config, hosts, selector, component=component))
     arguments = rollout.applied_to(RestartArguments(component, hosts=hosts))
     run(perform(config, "restart", arguments, timeout, output, dry_run=dry_run))
@@ -123,11 +119,6 @@ def reboot(
       # Patch all hosts, two workers at a time
       kfctl node reboot --all --update --if-required --max-unavailable 2
     """
-    from kubefort.model.operations.reboot import RebootArguments
-
-    from kfctl.actions.hosts.reboot import reboot as perform
-    from kfctl.actions.hosts.selection import select_hosts
-
     selects_hosts = bool(hosts) or selector is not None
     if selects_hosts == all_hosts:
         raise click.UsageError("pass either host names or --all, or select hosts with --selector")
@@ -137,4 +128,4 @@ def reboot(
             all=all_hosts, if_required=if_required, update=update, timeout_s=reboot_timeout, drain=drain, hosts=hosts
         )
     )
-    run(perform(config, arguments, timeout, output, dry_run=dry_run, yes=yes))
+    run(reboot_hosts(config, arguments, timeout, output, dry_run=dry_run, yes=yes))

@@ -13,6 +13,9 @@ from kfctl.cli.options import (
     timeout_option,
 )
 from kfctl.cli.source_options import Sources, source_options
+lazy from kfctl.actions.recovery.restore import RestoreCommand
+lazy from kfctl.actions.recovery.restore_cluster import RestoreOptions
+lazy from kfctl.actions.recovery.restore_decision import RestoreChoices
 
 
 @click.command()
@@ -182,10 +185,6 @@ def command(
       # Undo an accidental deletion
       kfctl restore --snapshot etcd-20261222T060000Z --discard-current-data
     """
-    from kfctl.actions.recovery.restore import RestoreCommand
-    from kfctl.actions.recovery.restore_cluster import RestoreOptions
-    from kfctl.actions.recovery.restore_decision import RestoreChoices
-
     if discard and not (snapshot or from_host):
         raise click.UsageError("--discard-current-data needs --snapshot or --from-host")
     if sync and (snapshot or from_host):

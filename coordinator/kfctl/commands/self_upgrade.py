@@ -2,16 +2,17 @@
 
 import contextlib
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from kubefort.model.settings.rollout_defaults import SELF_UPGRADE_ROLLBACK_S
+lazy from kubefort.model.operations.operation import RolloutOptions, SelfUpgradeArguments
 
 from kfctl.cli.options import Output, operation_options, run
 from kfctl.cli.rollout_options import duration_option, rollout_options, selector_option
-
-if TYPE_CHECKING:
-    from kubefort.model.operations.operation import RolloutOptions
+lazy from kfctl.actions.hosts.selection import select_hosts
+lazy from kfctl.actions.operation import perform
+lazy from kfctl.api.client import connect
+lazy from kfctl.local import staging
 
 
 @click.command()
@@ -69,12 +70,6 @@ def command(
       # Upgrade from 0.1.0 to 0.2.0
       kfctl self-upgrade 0.2.0 --packages /root/0.2.0 --packages /root/0.1.0
     """
-    from kubefort.model.operations.operation import SelfUpgradeArguments
-
-    from kfctl.actions.hosts.selection import select_hosts
-    from kfctl.actions.operation import perform
-    from kfctl.api.client import connect
-    from kfctl.local import staging
 
     async def upgrade() -> None:
         selected = await select_hosts(config, hosts, selector)

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import click
+lazy from kubefort.model.hosts.cluster_shutdown import countdown
 
 from kfctl.cli.options import (
     DURATION,
@@ -13,6 +14,7 @@ from kfctl.cli.options import (
     output_option,
     run,
 )
+lazy from kfctl.actions.hosts import shutdown
 
 
 @click.command()
@@ -45,10 +47,6 @@ def command(config: Path, *, deadline: float, yes: bool, dry_run: bool, output: 
       # Shut down from the software of a UPS
       kfctl shutdown --deadline 4m --yes
     """
-    from kubefort.model.hosts.cluster_shutdown import countdown
-
-    from kfctl.actions.hosts import shutdown
-
     countdown(total_s=deadline, left_s=deadline)  # raises InvalidInput for a deadline out of range, before the prompt
     if dry_run:
         run(shutdown.preview(config, deadline, output))

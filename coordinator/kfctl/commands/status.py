@@ -1,15 +1,21 @@
 """kfctl status: show the health of the cluster."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+from kubefort.errors import KubefortError, Unavailable
+lazy from kubefort.diagnosis.cluster import diagnose, healthy
 
 from kfctl.cli import contexts, hints
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
 from kfctl.cli.options import Output, output_option, run
-
-if TYPE_CHECKING:
-    from kubefort.errors import Unavailable
+lazy from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
+lazy from kfctl.actions.recovery import cluster_view, leaderless
+lazy from kfctl.api.client import call
+lazy from kfctl.cli.exit_codes import FAILED
+lazy from kfctl.local import full_disks, probes
+lazy from kfctl.output.formatting import echo_json
+lazy from kfctl.output.status import page
 
 
 @click.command()
@@ -41,15 +47,6 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
       # List every host that is not ready
       kfctl status --status=NotReady --limit=0
     """
-    from kubefort.diagnosis.cluster import diagnose, healthy
-    from kubefort.errors import KubefortError, Unavailable
-
-    from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
-    from kfctl.api.client import call
-    from kfctl.cli.exit_codes import FAILED
-    from kfctl.output.formatting import echo_json
-    from kfctl.output.status import page
-
     query = query_of(**selectors, limit=limit or None)
     try:
         overview = call(context.obj, lambda client: client.checked_overview(query))
@@ -72,11 +69,6 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
 
 def _explain_unavailable(error: Unavailable) -> Unavailable:
     """Ask the control-plane hosts why no coordinator answers, and return `error` with the causes and the first fix."""
-    from kubefort.errors import Unavailable
-
-    from kfctl.actions.recovery import cluster_view, leaderless
-    from kfctl.local import full_disks, probes
-
     if disks := full_disks.find():
         details = "; ".join(disk.summary for disk in disks)
         return Unavailable(f"{error.message}; on this host, {details}", "run `kfctl doctor`")

@@ -4,8 +4,11 @@ import time
 from pathlib import Path
 
 import click
+lazy from kubefort.model.text import printable
 
 from kfctl.cli.options import DURATION, Output, output_option, run
+lazy from kfctl.actions.diagnostics import support_archive, support_bundle
+lazy from kfctl.output.formatting import print_result, size
 
 
 @click.command()
@@ -72,11 +75,6 @@ def command(
       # Collect from this host, for example after a failed join
       kfctl support-bundle --local
     """
-    from kubefort.model.text import printable
-
-    from kfctl.actions.diagnostics import support_archive, support_bundle
-    from kfctl.output.formatting import print_result, size
-
     if local and (hosts or selector):
         raise click.UsageError("--local cannot be used with host names or --selector")
     path = output_file or Path(time.strftime("kubefort-support-%Y%m%d-%H%M%S.tar.gz"))

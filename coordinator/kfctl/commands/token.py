@@ -3,10 +3,14 @@
 from pathlib import Path
 
 import click
+from kubefort.errors import Refused
 from kubefort.model.access import TOKEN_LIFETIME_S
 
 from kfctl.cli.options import Output, ignore_option, mutating, output_option, run
 from kfctl.cli.rollout_options import duration_option
+lazy from kfctl.actions.setup import tokens
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import clock, columns, echo_json, print_result
 
 ROLES = ["control-plane", "worker"]
 
@@ -125,8 +129,6 @@ def create(
       # Print user data for 20 workers
       kfctl token create -o cloud-init --uses 20 --packages dist --package-url https://files.example.com/kubefort
     """
-    from kfctl.actions.setup import tokens
-
     token = tokens.TokenOptions(role, ttl, uses, host, labels, taints, pool)
     data = tokens.UserDataOptions(packages, package_url, preinstalled, hostname_prefix, ignored)
     run(tokens.create(config, token, data, output, dry_run=dry_run))
@@ -145,9 +147,6 @@ def list_tokens(config: Path, output: Output) -> None:
       # List the tokens
       kfctl token list
     """
-    from kfctl.api.client import call
-    from kfctl.output.formatting import clock, columns, echo_json
-
     tokens = call(config, lambda client: client.tokens())
     if output == "json":
         echo_json(
@@ -187,11 +186,6 @@ def delete(config: Path, *, id: str, dry_run: bool, output: Output) -> None:
       # Delete a token
       kfctl token delete abcdef
     """
-    from kubefort.errors import Refused
-
-    from kfctl.api.client import call
-    from kfctl.output.formatting import print_result
-
     token_id = id.split(".", 1)[0]
     if dry_run:
         tokens = call(config, lambda client: client.tokens())

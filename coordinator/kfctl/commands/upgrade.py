@@ -3,9 +3,16 @@
 import functools
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from kubefort.model.operations.operation import (
+    DrainSettings,
+    RolloutOptions,
+    UpgradableComponent,
+    UpgradeArguments,
+)
+lazy from kubefort.model.reports.fleet import NO_HOSTS
 
 from kfctl.cli.options import (
     SKIP_PROMPT,
@@ -18,9 +25,21 @@ from kfctl.cli.options import (
 )
 from kfctl.cli.rollout_options import drain_options, rollout_options
 from kfctl.cli.source_options import Sources, source_options
-
-if TYPE_CHECKING:
-    from kubefort.model.operations.operation import DrainSettings, RolloutOptions, UpgradableComponent, UpgradeArguments
+lazy from kfctl.actions.operation import watch_operation
+lazy from kfctl.actions.upgrades.upgrade import apply as apply_upgrade
+lazy from kfctl.actions.upgrades.upgrade import (
+    apply_component,
+    newest,
+    of_component,
+    show_choices,
+    show_plan,
+    show_status,
+)
+lazy from kfctl.actions.upgrades.upgrade import rollback as roll_back
+lazy from kfctl.actions.upgrades.upgrade_target import choose, download
+lazy from kfctl.api.client import call
+lazy from kfctl.cli.exit_codes import CHANGES
+lazy from kfctl.output.progress import reporter
 
 
 def upgrade_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -40,8 +59,6 @@ def upgrade_options(function: Callable[..., Any]) -> Callable[..., Any]:
     )
     @functools.wraps(function)
     def wrapper(*args: Any, rollout: RolloutOptions, drain: DrainSettings, bandwidth: int, **values: Any) -> Any:
-        from kubefort.model.operations.operation import UpgradeArguments
-
         bytes_per_second = bandwidth * 1_000_000
         ignored_checks = values.pop("ignored", ())
         options = UpgradeArguments(version="", drain=drain, bandwidth=bytes_per_second, ignored_checks=ignored_checks)
@@ -112,9 +129,6 @@ def plan(
       # Show the steps of an upgrade
       kfctl upgrade plan v1.36
     """
-    from kfctl.actions.upgrades.upgrade import show_choices, show_plan
-    from kfctl.cli.exit_codes import CHANGES
-
     config = context.obj
     if version:
         has_upgrade = run(show_plan(config, version, options, sources, output, multi_minor=multi_minor))
@@ -191,11 +205,6 @@ def apply(
       # Upgrade only the containerd package
       kfctl upgrade apply --component containerd 1.7.27-1
     """
-    from kfctl.actions.upgrades.upgrade import apply, apply_component, of_component, show_plan
-    from kfctl.actions.upgrades.upgrade_target import choose, download
-    from kfctl.api.client import call
-    from kfctl.output.progress import reporter
-
     if component and multi_minor:
         raise click.UsageError("--component cannot be used with --multi-minor")
     if component:
@@ -212,7 +221,7 @@ def apply(
         target = call(config, lambda client: choose(client, version, sources, report.note, multi_minor=multi_minor))
         download(config, target, sources, report)
         version = target.version
-    run(apply(config, version, options, timeout, output, directories=bundles, multi_minor=multi_minor, yes=yes))
+    run(apply_upgrade(config, version, options, timeout, output, directories=bundles, multi_minor=multi_minor, yes=yes))
 
 
 @command.command()
@@ -238,9 +247,7 @@ def rollback(
       # Roll back
       kfctl upgrade rollback
     """
-    from kfctl.actions.upgrades.upgrade import rollback
-
-    run(rollback(config, options, timeout, output, dry_run=dry_run, yes=yes))
+    run(roll_back(config, options, timeout, output, dry_run=dry_run, yes=yes))
 
 
 @command.command()
@@ -261,12 +268,6 @@ def status(config: Path, *, watch: bool, timeout: float, output: Output) -> None
       # Watch the upgrade from another terminal
       kfctl upgrade status --watch
     """
-    from kubefort.model.reports.fleet import NO_HOSTS
-
-    from kfctl.actions.operation import watch_operation
-    from kfctl.actions.upgrades.upgrade import newest, show_status
-    from kfctl.api.client import call
-
     if watch:
         overview = call(config, lambda client: client.overview(NO_HOSTS))
         run(watch_operation(config, newest(overview).id, timeout, output))

@@ -5,6 +5,9 @@ from pathlib import Path
 import click
 
 from kfctl.cli.options import Output, output_option
+lazy from kfctl.bundle import signing
+lazy from kfctl.bundle.verify import verify_directory
+lazy from kfctl.output.formatting import print_result
 
 
 @click.command()
@@ -31,10 +34,6 @@ def command(directory: Path, keys: tuple[Path, ...], output: Output) -> None:
       # Verify the packages for a self-upgrade, and who signed them
       kfctl verify /root/0.2.0 --key release.pub
     """
-    from kfctl.bundle import signing
-    from kfctl.bundle.verify import verify_directory
-    from kfctl.output.formatting import print_result
-
     verified = verify_directory(directory, signing.public_keys(keys))
     text = f"{directory}: verified {verified.files} files of the {verified}; {signing.describe(verified.signer)}"
     print_result(

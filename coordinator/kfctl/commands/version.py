@@ -3,9 +3,14 @@
 from pathlib import Path
 
 import click
+from kubefort import __version__
+from kubefort.errors import KubefortError
+lazy from kubefort.model.reports.fleet import NO_HOSTS
 
 from kfctl.cli import contexts
 from kfctl.cli.options import Output, output_option
+lazy from kfctl.api.client import call
+lazy from kfctl.output.formatting import columns, echo_json
 
 
 @click.command()
@@ -24,20 +29,11 @@ def command(config: Path | None, *, only_client: bool, output: Output) -> None:
       # Print all versions
       kfctl version
     """
-    from kubefort import __version__
-
-    from kfctl.output.formatting import columns, echo_json
-
     versions = {"kfctl": __version__}
     if config is None and not only_client:
         reason = f"no cluster is chosen; {contexts.CHOOSE_HINT}, with one of {', '.join(contexts.names())}"
         click.echo(f"warning: cannot get the coordinator version: {reason}", err=True)
     if config is not None:
-        from kubefort.errors import KubefortError
-        from kubefort.model.reports.fleet import NO_HOSTS
-
-        from kfctl.api.client import call
-
         try:
             overview = call(config, lambda client: client.overview(NO_HOSTS))
         except KubefortError as error:

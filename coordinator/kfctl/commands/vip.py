@@ -1,15 +1,21 @@
 """kfctl vip: inspect or move the virtual IP."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy from kubefort import findings
+lazy from kubefort.diagnosis.cluster import healthy
+lazy from kubefort.diagnosis.vip import holder_fault, members
+lazy from kubefort.model.operations.operation import VipMoveArguments
+lazy from kubefort.model.reports.fleet import CONTROL_PLANES, HostQuery
+lazy from kubefort.model.reports.overview import Overview
 
 from kfctl.cli.options import Output, operation_options, output_option, run
-
-if TYPE_CHECKING:
-    from kubefort.model.reports.fleet import HostQuery
-    from kubefort.model.reports.overview import Overview
+lazy from kfctl.actions.operation import perform
+lazy from kfctl.api.client import call
+lazy from kfctl.cli.exit_codes import FAILED
+lazy from kfctl.output.formatting import echo_json
+lazy from kfctl.output.vip import document, page
 
 MAX_HOSTS = 20
 
@@ -40,14 +46,6 @@ def status(context: click.Context, output: Output) -> None:
       # Show the state of the virtual IP
       kfctl vip status
     """
-    from kubefort.diagnosis.cluster import healthy
-    from kubefort.model.reports.fleet import CONTROL_PLANES
-
-    from kfctl.api.client import call
-    from kfctl.cli.exit_codes import FAILED
-    from kfctl.output.formatting import echo_json
-    from kfctl.output.vip import document, page
-
     overview = call(context.obj, lambda client: client.overview(CONTROL_PLANES))
     query = _query_for_more_hosts(overview)
     if query is not None:
@@ -62,9 +60,6 @@ def status(context: click.Context, output: Output) -> None:
 
 def _query_for_more_hosts(overview: Overview) -> HostQuery | None:
     """Return a query for the hosts with Service addresses or BGP sessions, or None if the control plane is enough."""
-    from kubefort.diagnosis.vip import members
-    from kubefort.model.reports.fleet import HostQuery
-
     address_hosts: set[str] = set()
     for address in overview.service_addresses:
         address_hosts.update(address.candidates, address.draining)
@@ -82,9 +77,6 @@ def _query_for_more_hosts(overview: Overview) -> HostQuery | None:
 
 def _has_vip_error(overview: Overview) -> bool:
     """Return whether the virtual IP lacks a proper holder, as far as that is a reason to exit with an error."""
-    from kubefort import findings
-    from kubefort.diagnosis.vip import holder_fault, members
-
     if not overview.cluster or not overview.cluster.vip:
         return False
     candidates = members(overview)
@@ -110,8 +102,4 @@ def move(config: Path, *, host: str, timeout: float, dry_run: bool, output: Outp
       # Move the virtual IP to cp2
       kfctl vip move cp2
     """
-    from kubefort.model.operations.operation import VipMoveArguments
-
-    from kfctl.actions.operation import perform
-
     run(perform(config, "vip-move", VipMoveArguments(host), timeout, output, dry_run=dry_run))

@@ -15,10 +15,12 @@ from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import network_of, parse_address
 from kubefort.model.hosts.status import Facts
+from kubefort.model.settings.cluster import flag_values
 from kubefort.system import own_addresses, paths
 from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import backoff, within
+lazy from kubefort.kubeadm.adopted import flags_in
 
 from kfctl.cli import contexts
 
@@ -102,9 +104,6 @@ def _hostname_override(proc: Path = Path("/proc")) -> str | None:
             # A kubelet in a container has another network namespace, and is not this host's.
             if not (process / "ns/net").samefile(proc / "self/ns/net"):
                 continue
-            from kubefort.kubeadm.adopted import flags_in  # most commands need neither import
-            from kubefort.model.settings.cluster import flag_values
-
             flags = flags_in(_read(f"{process}/cmdline").split("\0"))
             values = flag_values(flags.get("hostname-override"))
             return values[-1] if values else None

@@ -16,6 +16,7 @@ from kubefort.system.retry import backoff
 
 from kfctl.cli.options import Output
 from kfctl.output.formatting import elapsed, with_defaults
+lazy from kfctl.output.live_table import Live
 
 
 class Reporter(Protocol):
@@ -115,8 +116,6 @@ def reporter(output: Output) -> Reporter:
     if output == "json":
         return Json()
     if sys.stdout.isatty():
-        from kfctl.output.live_table import Live
-
         return Live()
     return Lines()
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
 from msgspec.structs import replace
+lazy from cryptography import x509
 
 from kubefort.config import bgp
 from kubefort.config.components import authentication_config_errors
@@ -335,8 +336,6 @@ def _require_valid_authentication_config(
 
 def require_certificates(path: Path, content: bytes) -> None:
     """Raise InvalidInput unless the content of a `caFile` has a certificate."""
-    from cryptography import x509
-
     try:
         x509.load_pem_x509_certificates(content)
     except ValueError as error:

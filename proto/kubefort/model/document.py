@@ -5,6 +5,7 @@ import enum
 import functools
 from types import UnionType
 from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin
+lazy import json
 
 import msgspec
 
@@ -23,8 +24,6 @@ def encode(document: object) -> bytes:
     try:
         return msgspec.json.encode(document, order="sorted")
     except UnicodeEncodeError:
-        import json
-
         return json.dumps(msgspec.to_builtins(document, order="sorted"), ensure_ascii=False).encode(errors="replace")
 
 

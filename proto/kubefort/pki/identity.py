@@ -11,14 +11,17 @@ import socket
 import ssl
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy import grpc
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives import hashes, serialization
+lazy from cryptography.hazmat.primitives.asymmetric import ec, rsa
+lazy from cryptography.x509 import Certificate, CertificateSigningRequest, ObjectIdentifier
+lazy from cryptography.x509.oid import NameOID
 
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable, describe
 from kubefort.system import files
-
-if TYPE_CHECKING:
-    import grpc.aio
-    from cryptography.x509 import Certificate, CertificateSigningRequest, ObjectIdentifier
 
 SERVER_NAME = "kubefort-coordinator"
 AGENTS = "kubefort:agents"
@@ -59,9 +62,6 @@ _LARGE_FLEET_OPTIONS = {"grpc.initial_reconnect_backoff_ms": 5_000, "grpc.max_re
 
 def new_key(algorithm: str = "ECDSA-P256") -> str:
     """Generate a private key (PKCS #8, PEM). `algorithm` is a KeyAlgorithm, such as RSA-2048."""
-    from cryptography.hazmat.primitives import serialization
-    from cryptography.hazmat.primitives.asymmetric import ec, rsa
-
     key: Any
     if algorithm in ("ECDSA-P256", "ECDSA-P384"):
         key = ec.generate_private_key(ec.SECP256R1() if algorithm == "ECDSA-P256" else ec.SECP384R1())
@@ -79,10 +79,6 @@ def new_key(algorithm: str = "ECDSA-P256") -> str:
 
 def new_csr(key: str, common_name: str) -> str:
     """Return a CSR (PKCS #10, PEM) that proves possession of `key`."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.x509.oid import NameOID
-
     private_key: Any = serialization.load_pem_private_key(key.encode(), None)
     # The signer sets the subject, so this one is only a hint. X.509 limits a common name to 64 characters.
     attributes = [x509.NameAttribute(NameOID.COMMON_NAME, common_name[:64])] if common_name else []
@@ -93,8 +89,6 @@ def new_csr(key: str, common_name: str) -> str:
 
 def load_certificate(data: str | bytes) -> Certificate:
     """Parse a certificate from PEM (str) or DER (bytes). Raises InvalidInput."""
-    from cryptography import x509
-
     try:
         if isinstance(data, bytes):
             return x509.load_der_x509_certificate(data)
@@ -105,8 +99,6 @@ def load_certificate(data: str | bytes) -> Certificate:
 
 def public_key_hash(holder: Certificate | CertificateSigningRequest) -> str:
     """Return the public key's hash in kubeadm's format: "sha256:" and the digest of its SubjectPublicKeyInfo."""
-    from cryptography.hazmat.primitives import serialization
-
     info = holder.public_key().public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
     return f"sha256:{hashlib.sha256(info).hexdigest()}"
 
@@ -118,7 +110,6 @@ class SubjectNames(NamedTuple):
 
 def subject_names(holder: Certificate | CertificateSigningRequest) -> SubjectNames:
     """Return the subject's first organization and its common name, with "" for a missing attribute."""
-    from cryptography.x509.oid import NameOID
 
     def first_value(oid: ObjectIdentifier) -> str:
         attributes = holder.subject.get_attributes_for_oid(oid)
@@ -129,8 +120,6 @@ def subject_names(holder: Certificate | CertificateSigningRequest) -> SubjectNam
 
 def organizations(certificate: Certificate) -> list[str]:
     """Return all organizations of the subject. Kubernetes reads them as the user's groups."""
-    from cryptography.x509.oid import NameOID
-
     attributes = certificate.subject.get_attributes_for_oid(NameOID.ORGANIZATION_NAME)
     return [str(attribute.value) for attribute in attributes]
 
@@ -160,8 +149,6 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
         Refused: No certificate of the server matches, or the local clock is outside their validity period.
         Unavailable: The server does not respond.
     """
-    from cryptography.hazmat.primitives import serialization
-
     chain = [load_certificate(der) for der in _fetch_unverified_chain(address, timeout)]
     for certificate in chain:
         if public_key_hash(certificate) == ca_cert_hash.lower():
@@ -282,8 +269,6 @@ def ping_interval(address: str) -> float:
 
 def _channel(address: str, credentials: Any, ping_s: float | None = None) -> grpc.aio.Channel:
     """Open a TLS channel that pings every `ping_s` seconds (default: `ping_interval`)."""
-    import grpc.aio
-
     options: dict[str, object] = dict(_OPTIONS)
     options["grpc.ssl_target_name_override"] = SERVER_NAME
     options["grpc.enable_http_proxy"] = 0
@@ -302,8 +287,6 @@ def _channel(address: str, credentials: Any, ping_s: float | None = None) -> grp
 
 def channel(address: str, identity: Identity, ping_s: float | None = None) -> grpc.aio.Channel:
     """Return an mTLS channel to FleetService and ControlService at `address`: host:port, or IP:port,IP:port."""
-    import grpc
-
     credentials = grpc.ssl_channel_credentials(
         identity.ca.encode(), identity.key.encode(), identity.certificate.encode()
     )
@@ -312,15 +295,11 @@ def channel(address: str, identity: Identity, ping_s: float | None = None) -> gr
 
 def enrolment_channel(address: str, ca: str) -> grpc.aio.Channel:
     """Return a channel to EnrolmentService at `address` (host:port) that verifies the server with `ca` (PEM)."""
-    import grpc
-
     return _channel(address, grpc.ssl_channel_credentials(ca.encode()))
 
 
 def as_error(error: grpc.aio.AioRpcError) -> KubefortError:
     """Convert a gRPC error to a KubefortError. The details give message and hint; the status code gives the type."""
-    import grpc
-
     code = error.code()
     message, _, hint = (error.details() or code.name).partition("\n")
     if code is grpc.StatusCode.INVALID_ARGUMENT:

@@ -10,16 +10,17 @@ import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
+lazy from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives import hashes
+lazy from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+lazy from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
+lazy from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
+lazy from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_public_key
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.system import files, untrusted_files
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
-    from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 SUFFIX = ".sig"
 MAX_SIGNATURE_BYTES = 64 << 10
@@ -79,10 +80,6 @@ class SignedFile:
 
 def public_key(pem: str) -> EllipticCurvePublicKey | RSAPublicKey:
     """Parse one public key. Raises InvalidInput, which never quotes the text: it may be a private key."""
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.asymmetric import ec, rsa
-    from cryptography.hazmat.primitives.serialization import load_pem_public_key
-
     key = None
     if len(pem) <= MAX_KEY_BYTES and pem.count("-----BEGIN") == 1:
         with contextlib.suppress(ValueError, UnsupportedAlgorithm):
@@ -98,8 +95,6 @@ def public_key(pem: str) -> EllipticCurvePublicKey | RSAPublicKey:
 
 def fingerprint(pem: str) -> str:
     """Return "sha256:" and the first 16 digits of the hash of a public key in DER. Raises InvalidInput."""
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
     der = public_key(pem).public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return f"sha256:{hashlib.sha256(der).hexdigest()[:16]}"
 
@@ -115,10 +110,6 @@ def _decodings(signature: bytes) -> list[bytes]:
 
 
 def _is_valid(key: EllipticCurvePublicKey | RSAPublicKey, signature: bytes, content: bytes) -> bool:
-    from cryptography.exceptions import InvalidSignature
-    from cryptography.hazmat.primitives import hashes
-    from cryptography.hazmat.primitives.asymmetric import ec, padding
-
     try:
         if isinstance(key, ec.EllipticCurvePublicKey):
             key.verify(signature, content, ec.ECDSA(hashes.SHA256()))

@@ -4,6 +4,8 @@ import ipaddress
 import re
 from pathlib import Path
 
+import msgspec
+import yaml
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.flags import loopback
@@ -28,9 +30,6 @@ class AgentConfig(Document, frozen=True):
 
 def load_config(path: Path) -> AgentConfig:
     """Read the file, or return the defaults if it is missing or empty. Raises InvalidInput if it is malformed."""
-    import msgspec
-    import yaml
-
     try:
         data = yaml.safe_load(path.read_bytes())
     except FileNotFoundError:

@@ -14,6 +14,8 @@ from kubefort.system import files, log, shutdown
 from kubefort.system.files import sha256
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2
+lazy from grpc.aio import AioRpcError
+lazy from kubefort.pki.identity import as_error
 
 from kubefort_agent.system.host import CoordinatorSource, FetchInterrupted, not_reached
 from kubefort_agent.system.loop_thread import on_loop
@@ -220,9 +222,6 @@ async def _await_call[T](call: Awaitable[T]) -> T:
 @contextlib.contextmanager
 def translated() -> Iterator[None]:
     """Convert gRPC errors to KubefortError."""
-    from grpc.aio import AioRpcError
-    from kubefort.pki.identity import as_error
-
     try:
         yield
     except AioRpcError as error:

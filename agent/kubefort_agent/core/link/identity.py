@@ -10,20 +10,19 @@ import functools
 import ssl
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
 from kubefort.pki.identity import AGENTS, PENDING, Identity, new_csr, new_key
 from kubefort.system import files, log, paths
 from kubefort.system.retry import backoff
+from kubefort.v1.fleet_pb2 import Trust
+lazy from kubefort.pki.ca import CertificateAuthority, issued_names
 
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_agent.core.watchers.watcher import HostWatcher
 from kubefort_agent.system.fingerprint import fingerprint
-
-if TYPE_CHECKING:
-    from kubefort.v1.fleet_pb2 import Trust
 
 RENEW_BELOW = 1 / 3
 """The certificate is renewed when less than this fraction of its lifetime remains."""
@@ -126,8 +125,6 @@ async def _sign_locally(directory: Path, coordinator_directory: Path) -> None:
     ca_files = sorted(coordinator_directory.glob(f"{paths.FLEET_CA}*.crt"))
     if not ca_files:
         return
-    from kubefort.pki.ca import CertificateAuthority, issued_names
-
     identity = Identity.load(directory)
     name = common_name(directory / "tls.crt")
     for ca_file in ca_files:

@@ -15,10 +15,14 @@ from kubefort.model import bounds
 from kubefort.model.document import decode, encode
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network.routes import RouteTable
+from kubefort.pki.identity import Identity, channel, ping_interval
 from kubefort.system import log
 from kubefort.system.reachability import wait_until_any_listens
 from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2
+lazy from grpc.aio import AioRpcError, InternalError, StreamStreamCall
+lazy from kubefort.pki import fleet_ca
+lazy from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 
 from kubefort_agent.core.link.coordinator_client import translated
 from kubefort_agent.core.link.identity import validity_error
@@ -28,7 +32,6 @@ from kubefort_agent.core.reconcile.report import StatusReporter
 from kubefort_agent.system.fingerprint import fingerprint
 
 if TYPE_CHECKING:
-    from grpc.aio import StreamStreamCall
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 ACCEPT_S = 1.0
@@ -110,8 +113,6 @@ async def _send(
     gRPC can do this itself, but keeps iterating after the server has ended the call. That iterator would take a status
     that is meant for the next stream.
     """
-    from grpc.aio import AioRpcError, InternalError
-
     try:
         await call.wait_for_connection()  # otherwise the time in a queue would look like clock skew
         await call.write(await anext(requests))
@@ -284,10 +285,6 @@ class CoordinatorLink:
 
     async def _stream(self, address: str) -> None:
         """Run one stream until it closes or fails, or the client certificate on disk changes."""
-        from kubefort.pki import fleet_ca
-        from kubefort.pki.identity import Identity, channel, ping_interval
-        from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
-
         presented_certificate = fingerprint(self._certificate)
         identity = Identity.load(self._identity)
         trusted_ca_digest = fleet_ca.digest(identity.ca) if "trust" in self._answers else ""

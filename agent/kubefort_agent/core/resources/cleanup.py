@@ -6,19 +6,16 @@ import shutil
 import tempfile
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kubefort.errors import KubefortError
 from kubefort.system.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.resources import old_etcd_data
+from kubefort_agent.system.host import Host
 from kubefort_agent.system.mounts import mounted_below, network_namespaces
 from kubefort_agent.system.network import firewall, loopback_delay, proxy_rules, tunnel
 from kubefort_agent.system.pods.pod_networks import CNI_CONFIGURATIONS
-
-if TYPE_CHECKING:
-    from kubefort_agent.system.host import Host
 
 DIRECTORIES = (
     "/etc/kubernetes",

@@ -16,7 +16,8 @@ from kubefort.model.hosts import support
 from kubefort.model.hosts.log import LogLine, LogQuery
 from kubefort.system import log
 from kubefort.system.process import CommandFailed, stream_lines
-from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest
+from kubefort.v1.fleet_pb2 import ReadLog, SendLogRequest, SendLogResponse
+lazy from grpc.aio import AioRpcError, StreamUnaryCall
 
 from kubefort_agent.core import runmodes
 from kubefort_agent.core.watchers.watcher import Scope
@@ -24,8 +25,6 @@ from kubefort_agent.system.child_process import command_line
 from kubefort_agent.system.log_lines import Log
 
 if TYPE_CHECKING:
-    from grpc.aio import StreamUnaryCall
-    from kubefort.v1.fleet_pb2 import SendLogResponse
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
 
 LogReader = Callable[[LogQuery], Log]
@@ -72,8 +71,6 @@ async def answer(stub: FleetServiceAsyncStub, request: ReadLog, read: LogReader)
 
 async def _send_log(call: StreamUnaryCall[SendLogRequest, SendLogResponse], request: ReadLog, read: LogReader) -> None:
     """Send the request's ID, the lines and the final message, and wait for the coordinator to end the call."""
-    from grpc.aio import AioRpcError
-
     try:
         await call.write(SendLogRequest(id=request.id))
         final_message = await _send_lines(call, request, read)

@@ -17,6 +17,9 @@ from kubefort_agent.core.link.coordinator_client import CALL_TIMEOUT
 from kubefort_agent.core.reconcile.reconciler import Preflight
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.system.loop_thread import LoopThread
+lazy from kubefort_agent.features.bgp.checks import can_use
+lazy from kubefort_agent.features.preflight.machine import modules
+lazy from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
@@ -31,11 +34,6 @@ async def answer(scope: Scope, preflight: Preflight, stub: FleetServiceAsyncStub
 
 async def _check(scope: Scope, preflight: Preflight, request: fleet_pb2.RunChecks) -> tuple[Check, ...]:
     """Run the checks for the one setting that the request carries. Without any, check its upgrade."""
-    # Imported lazily to save memory.
-    from kubefort_agent.features.bgp.checks import can_use
-    from kubefort_agent.features.preflight.machine import modules
-    from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools
-
     host = scope.host.for_thread()
     spec = scope.require_spec()
     source = "the preflight request"

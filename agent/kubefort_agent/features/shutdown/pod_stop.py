@@ -19,13 +19,14 @@ import msgspec
 from kubefort.model.document import Document, Object
 from kubefort.model.hosts.cluster_shutdown import NODE_CRITICAL_PRIORITY, Step, tier_of
 from kubefort.system import log
+lazy from grpc.aio import AioRpcError
+lazy from kubefort.cri import api_pb2
 
 from kubefort_agent.system import Host
 from kubefort_agent.system.loop_thread import DaemonThreads
 from kubefort_agent.system.runtimes import cri
 
 if TYPE_CHECKING:
-    from kubefort.cri import api_pb2
     from kubefort.cri.api_pb2_grpc import RuntimeServiceAsyncStub
 
 DEFAULT_GRACE_S = 30.0
@@ -164,8 +165,6 @@ async def _stop_container(
     runtime: RuntimeServiceAsyncStub, container: RunningContainer, *, grace_end: float, limit: float, host_address: str
 ) -> bool:
     """Run the preStop hook, then stop the container. Return whether `limit` had it killed before `grace_end`."""
-    from kubefort.cri import api_pb2
-
     if container.pre_stop:
         # The hook must leave the container MIN_GRACE_S before the limit.
         hook_end = min(grace_end, limit - MIN_GRACE_S)
@@ -185,9 +184,6 @@ async def _run_hook(
     runtime: RuntimeServiceAsyncStub, container: RunningContainer, seconds: float, host_address: str
 ) -> None:
     """Run a preStop hook for at most `seconds`. As with the kubelet, the container stops even if the hook fails."""
-    from grpc.aio import AioRpcError
-    from kubefort.cri import api_pb2
-
     hook = container.pre_stop
     if seconds <= 0:
         return

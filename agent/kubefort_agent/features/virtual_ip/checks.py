@@ -19,6 +19,7 @@ from kubefort_agent.system import Host, facts
 from kubefort_agent.system.network import neighbors
 from kubefort_agent.system.network.interfaces import assigned, interface_of, on_subnet_of
 from kubefort_agent.system.network.routes import Match
+lazy from kubefort_agent.vip.probe import probe
 
 LISTEN_S = 1.3
 """How long to listen. Most VRRP routers advertise once a second, and kubefort-vip ten times a second."""
@@ -242,8 +243,6 @@ async def _listen_for_conflicts(
     spec: NodeSpec, vip: VirtualIP, chosen: VipInterfaces, *, member_may_hold: bool
 ) -> tuple[Check, ...]:
     """Report foreign routers with the cluster's VRID, and a machine that has the address."""
-    from kubefort_agent.vip.probe import probe  # imported lazily to save memory
-
     config = vip_file(spec, vip, chosen.address, secrets={}, vrrp_interface=chosen.vrrp)
     observed = await asyncio.to_thread(probe, config, LISTEN_S)
     conflicts = foreign_routers(spec, vip, observed)

@@ -12,6 +12,7 @@ from kubefort_agent.core.resources.undo_files import UndoStep
 from kubefort_agent.core.runmodes import RUN_MODES
 from kubefort_agent.system import Host
 from kubefort_agent.vip.client import ask
+lazy from kubefort_agent.vip.anycast import clean
 
 SERVING = frozenset(mode.key(name) for mode in RUN_MODES.values() for name in ("kube-apiserver", "etcd", *BALANCERS))
 """Keys of the resources that serve clients of the virtual IP. Applying one of them may restart it."""
@@ -34,6 +35,4 @@ class LeaveVipGroup(UndoStep, frozen=True):
         try:
             await ask(VipRequest(command="leave"), host.path(SOCKET_PATH))
         except Unavailable:  # It has stopped. If it was killed, its BGP announcement is still there.
-            from kubefort_agent.vip.anycast import clean  # imported lazily to save memory
-
             await asyncio.to_thread(clean, host.path(SOCKET_PATH.parent))

@@ -6,11 +6,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kubefort.errors import Unavailable
+lazy import grpc
+lazy from kubefort.cri import api_pb2, api_pb2_grpc
+lazy from kubefort.cri.api_pb2 import Container, ContainerStatusRequest
+lazy from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
 
 from kubefort_agent.system.runtimes.containerd_config import locations
 
 if TYPE_CHECKING:
-    from kubefort.cri.api_pb2 import Container
     from kubefort.cri.api_pb2_grpc import RuntimeServiceAsyncStub
 
 MAX_RESPONSE_BYTES = 16 << 20
@@ -28,10 +31,6 @@ def _target(root: Path) -> str:
 
 def has_failed(root: Path, container: str) -> bool:
     """Return whether containerd says that a container has exited with an error, and not by a reboot. Blocks."""
-    import grpc
-    from kubefort.cri.api_pb2 import ContainerStatusRequest
-    from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
-
     with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(_target(root), _OPTIONS) as channel:
         request = ContainerStatusRequest(container_id=container)
         status = RuntimeServiceStub(channel).ContainerStatus(request, timeout=2).status
@@ -45,9 +44,6 @@ def running_containers(root: Path, tasks: Iterable[str]) -> list[Container]:
 
     Large hooks can make the list exceed containerd's limit for an answer. Each ID in `tasks` is then asked for.
     """
-    import grpc
-    from kubefort.cri import api_pb2, api_pb2_grpc
-
     with grpc.insecure_channel(_target(root), _OPTIONS) as channel:
         service = api_pb2_grpc.RuntimeServiceStub(channel)
 
@@ -72,9 +68,6 @@ def running_containers(root: Path, tasks: Iterable[str]) -> list[Container]:
 @contextlib.asynccontextmanager
 async def runtime(root: Path) -> AsyncIterator[RuntimeServiceAsyncStub]:
     """Yield the runtime service. Raises Unavailable if a call in the block fails."""
-    import grpc.aio
-    from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
-
     async with grpc.aio.insecure_channel(_target(root), _OPTIONS) as channel:
         try:
             yield RuntimeServiceStub(channel)

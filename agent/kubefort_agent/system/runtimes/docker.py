@@ -6,24 +6,24 @@ import json
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kubefort.errors import MALFORMED, KubefortError, TimedOut, Unavailable, describe
 from kubefort.model.hosts.log import LogLine, LogQuery
 from kubefort.system.paths import STATE
 from kubefort.system.process import CommandFailed
 from kubefort.system.process import run as run_command
+lazy import docker
+lazy import requests
+lazy from docker import DockerClient
+lazy from docker.errors import APIError
+lazy from docker.models.containers import Container
+lazy from docker.models.images import Image
+lazy from docker.types import LogConfig
 
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.host_paths import HostPaths
 from kubefort_agent.system.log_lines import Log, batches, in_thread, parse_timestamp
-
-if TYPE_CHECKING:
-    from docker import DockerClient
-    from docker.models.containers import Container
-    from docker.models.images import Image
-    from docker.types import LogConfig
-
 
 RECORDS = STATE / "docker-images"
 """Has a file for each image that the agent loaded, with the SHA-256 of its archive."""
@@ -54,9 +54,6 @@ def home(host: HostPaths) -> Path:
 @contextlib.contextmanager
 def _client() -> Iterator[DockerClient]:
     """Yield a client. Raises Unavailable if the daemon is unreachable, and KubefortError for an API error."""
-    import docker
-    import requests
-
     client = None
     try:
         client = docker.from_env(timeout=int(CALL_TIMEOUT_S))
@@ -74,8 +71,6 @@ def _client() -> Iterator[DockerClient]:
 
 
 def _container(client: DockerClient, name: str) -> Container | None:
-    import docker
-
     try:
         return client.containers.get(name)
     except docker.errors.NotFound:
@@ -83,8 +78,6 @@ def _container(client: DockerClient, name: str) -> Container | None:
 
 
 def _image(client: DockerClient, ref: str) -> Image | None:
-    import docker
-
     try:
         return client.images.get(ref)
     except docker.errors.ImageNotFound:
@@ -157,7 +150,6 @@ async def run(name: str, digest: str, image: str, command: tuple[str, ...], **op
 
     An exited container with the same configuration digest is reused if it still starts.
     """
-    from docker.errors import APIError
 
     def work(client: DockerClient) -> None:
         existing = _container(client, name)
@@ -188,7 +180,6 @@ async def run_once(name: str, image: str, command: tuple[str, ...], timeout: flo
 
     Raises CommandFailed if it fails or times out, and KubefortError if it cannot start.
     """
-    import requests
 
     def work(client: DockerClient) -> str:
         _remove(_container(client, name))
@@ -212,8 +203,6 @@ async def run_once(name: str, image: str, command: tuple[str, ...], timeout: flo
 
 
 def _log_config() -> LogConfig:
-    from docker.types import LogConfig
-
     return LogConfig(type="json-file", config=LOG)
 
 
@@ -333,7 +322,6 @@ async def remove_image(ref: str) -> None:
 
 async def discard_image(id: str) -> None:
     """Remove a damaged image as far as Docker can. Docker fails to inspect it, or to delete a part of it."""
-    from docker.errors import APIError
 
     def work(client: DockerClient) -> None:
         with contextlib.suppress(APIError):

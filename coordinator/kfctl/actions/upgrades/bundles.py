@@ -22,6 +22,8 @@ from kfctl.cli.source_options import Sources
 from kfctl.local import coordinator_setup, staging, this_host
 from kfctl.output.formatting import size
 from kfctl.output.progress import Reporter
+lazy from kfctl.bundle.create import BundleContents, balancer_images, create, own_architecture
+lazy from kfctl.bundle.download import require_reachable
 
 DOWNLOAD_BYTES = 3 << 30
 """The disk space for a download and for this host's own copy of the files, generously rounded."""
@@ -131,8 +133,6 @@ def download(
     Other downloads are deleted, except for the directories `keep`. `etcd` replaces the release that kubeadm names.
     `architecture` defaults to this host's. Call this outside the event loop, which would delay Ctrl-C.
     """
-    from kfctl.bundle.create import BundleContents, balancer_images, create, own_architecture
-
     version = cluster.kubernetes_version
     require_download_allowed(cluster)
     directory = _download_directory(version)
@@ -162,8 +162,6 @@ def download(
 
 
 def _require_sites_reachable(sources: Sources, release: str, create_command: str) -> None:
-    from kfctl.bundle.download import require_reachable
-
     urls = (f"{sources.binaries}/release/stable.txt", f"{sources.registry}/v2/", sources.github, sources.helm)
     try:
         for url in urls:

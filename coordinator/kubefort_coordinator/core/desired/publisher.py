@@ -4,7 +4,7 @@ import contextlib
 import hashlib
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
-from typing import TYPE_CHECKING
+from typing import Unpack
 
 import msgspec
 from kubefort.errors import KubefortError
@@ -37,9 +37,6 @@ from kubefort_coordinator.core.state.records.changes import ClusterChanges, Host
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.notifier import Notifier
-
-if TYPE_CHECKING:
-    from typing import Unpack
 
 LOG = log.get("coordinator")
 LOGGED_SPECS = 20

@@ -19,6 +19,8 @@ from kubefort.model.settings.http_proxy import proxy_for
 from kubefort.model.settings.named_addons import NamedAddon
 from kubefort.system import paths, tls
 from msgspec.structs import replace
+lazy import httpx  # after the Kubernetes client, which imports less of it
+lazy from kubefort.config import addon_files, manifests
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, NotServed
 from kubefort_coordinator.core.context import Coordinator
@@ -170,8 +172,6 @@ def _verify_and_pack_manifest(addon: Addon, manifest: bytes) -> bytes:
     if sha256 != addon.sha256:
         hint = "check `version` and `sha256`, and that no proxy changes the download"
         raise NotFetched(f"the {addon.source} has the SHA-256 {sha256}, expected {addon.sha256}", hint)
-    from kubefort.config import addon_files, manifests  # the YAML parser takes no memory until it is needed
-
     return addon_files.pack(manifests.objects(manifest.decode(errors="replace"), addon.source))
 
 
@@ -186,8 +186,6 @@ async def _download(coordinator: Coordinator, cluster: Cluster, addon: Addon) ->
 
 
 async def _download_manifest(url: str, proxy_url: str | None) -> bytes:
-    import httpx  # after the Kubernetes client, which imports less of it
-
     if proxy_url and proxy_url.startswith("socks"):  # the package lacks httpx's library for SOCKS
         raise Unavailable(f"{url}: found a SOCKS proxy, expected an HTTP proxy")
     headers = {"Accept-Encoding": "identity"}

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
+from kubefort.config import kubectl_yaml
 from kubefort.kubeadm.addresses import node_api, split_endpoint
 from kubefort.model import document
 from kubefort.model.document import Object
@@ -182,8 +183,6 @@ def without_secrets(coordinator: Coordinator, addon: Addon, message: str) -> str
 
 def _private_data(coordinator: Coordinator, addon: Addon) -> list[Any]:
     """Return all values of a chart, or the data of the Secrets in manifests."""
-    from kubefort.config import kubectl_yaml
-
     private_data: list[Any] = []
     if addon.chart is None:
         for object_ in objects(coordinator, addon):

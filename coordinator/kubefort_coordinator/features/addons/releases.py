@@ -14,6 +14,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.document import Object
 from kubefort.system.retry import within
+lazy from kubefort.config import manifests
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
@@ -129,8 +130,6 @@ async def _read(api: KubernetesClient, revision: Revision) -> bytes:
 
 def objects(text: str) -> list[Object]:
     """Return the complete objects in the text of a document. Raises InvalidInput."""
-    from kubefort.config import manifests  # the YAML parser takes no memory until a chart is installed
-
     return manifests.objects(text, "the manifest")
 
 

@@ -9,7 +9,7 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.features.apply import planner
+from kubefort_coordinator.features.apply import planner, view
 
 
 class Apply(Feature):
@@ -17,8 +17,6 @@ class Apply(Feature):
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         async def get_cluster_file(request: wire.GetClusterFileRequest, context: Any) -> wire.GetClusterFileResponse:
-            from kubefort_coordinator.features.apply import view  # late, because it loads the YAML parser
-
             return wire.GetClusterFileResponse(file=msgspec.json.encode(view.of_cluster(coordinator)))
 
         return {"GetClusterFile": get_cluster_file}

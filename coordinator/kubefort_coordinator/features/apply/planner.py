@@ -1,8 +1,10 @@
 """Plan `kfctl apply`: validate the file, compare it with the cluster, and check every resulting operation."""
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
+from kubefort.config import addon_files, complete, loader
+from kubefort.config.loader import ClusterFile, WrittenSettings
 from kubefort.errors import KubefortError
 from kubefort.model.operations.operation import (
     ApplyArguments,
@@ -28,7 +30,8 @@ from kubefort_coordinator.features.addons import drift, own_objects
 from kubefort_coordinator.features.addons import operations as addons
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.address_changes import set_address
-from kubefort_coordinator.features.apply import version
+from kubefort_coordinator.features.apply import diff, omissions, version, view
+from kubefort_coordinator.features.apply.diff import Changes
 from kubefort_coordinator.features.nodes import blockers
 from kubefort_coordinator.features.power import settings as power_settings
 from kubefort_coordinator.features.reconfigure import convert, load_balancer, settings
@@ -36,12 +39,6 @@ from kubefort_coordinator.features.reconfigure.core_components import turned_off
 from kubefort_coordinator.features.reconfigure.validation import check_settings
 from kubefort_coordinator.features.replication import store
 from kubefort_coordinator.features.service_addresses import pool as service_pool
-
-# These modules load the YAML parser. Functions import them late, so that it takes no memory until a file is applied.
-if TYPE_CHECKING:
-    from kubefort.config.loader import ClusterFile, WrittenSettings
-
-    from kubefort_coordinator.features.apply.diff import Changes
 
 _KINDS: Kinds = {
     kind.name: kind
@@ -82,8 +79,6 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
 
     Raises InvalidInput if the file is invalid or changes an immutable setting, and Refused if an operation cannot run.
     """
-    from kubefort.config import loader
-
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     resolved = _resolve_file(arguments, cluster, coordinator)
     changes = _compare_settings(resolved, cluster, coordinator)
@@ -122,10 +117,6 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
 
 def _resolve_file(arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator) -> _ResolvedFile:
     """Parse the file, and work out what its references and omissions mean. Raises InvalidInput."""
-    from kubefort.config import addon_files, complete, loader
-
-    from kubefort_coordinator.features.apply import omissions, view
-
     file, warnings = loader.parse(arguments.content, arguments.name, cluster)
     file = view.with_secrets(file, coordinator)
     # Replace the paths of the files that kfctl has uploaded with references to the stored copies.
@@ -161,8 +152,6 @@ def _compare_settings(resolved: _ResolvedFile, cluster: Cluster, coordinator: Co
     The records keep the flags that an upgrade has dropped, for a rollback. Those alone are no reason for an operation,
     but a `configure` that runs anyway also removes them.
     """
-    from kubefort_coordinator.features.apply import diff, view
-
     effective_cluster, effective_hosts = view.in_effect(cluster, coordinator.hosts.members())
     changes = diff.changes(effective_cluster, effective_hosts, resolved.file, resolved.written)
     if any(isinstance(step, ConfigureArguments) for _, step in changes.operations):
@@ -179,8 +168,6 @@ def _plan_addons(
     the kubelet's settings on which they depend. A missing object of Kubefort's own comes back only if the cluster
     still needs it once the whole file is applied.
     """
-    from kubefort.config import addon_files, loader
-
     after_all_operations = loader.overlay(cluster, resolved.file, resolved.written)
     # The file's endpoint can be empty, which means the default. Another operation works that out, and changes it.
     after_all_operations = msgspec.structs.replace(after_all_operations, endpoint=cluster.endpoint)
@@ -293,8 +280,6 @@ def _check_operations(operations: list[version.Step], coordinator: Coordinator, 
 
 async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Warn about the pods at which the file's reboot schedule would stop. Return nothing if the API does not answer."""
-    from kubefort.config import loader
-
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     file, _ = loader.parse(arguments.content, arguments.name, cluster)
     schedule = file.reboot_schedule

@@ -7,18 +7,17 @@ import os
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote_to_bytes, urlsplit
 
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.model.settings.cluster import S3
 from kubefort.model.settings.http_proxy import proxy_for
 from kubefort.system import tls
-
-if TYPE_CHECKING:
-    from minio import Minio
-    from urllib3 import PoolManager
-
+lazy import urllib3
+lazy from minio import Minio
+lazy from minio.error import MinioException, S3Error
+lazy from urllib3 import PoolManager
 
 CONNECT_S = 10.0
 READ_S = 60.0
@@ -153,10 +152,6 @@ class Bucket:
 
     def _run_with_client[T](self, work: Callable[[Minio], T]) -> T:
         """Call `work` with a new client, and translate its failures to KubefortError. Blocks."""
-        import urllib3
-        from minio import Minio
-        from minio.error import MinioException, S3Error
-
         endpoint = urlsplit(self.settings.endpoint)
         access_key, secret_key = self._read_credentials()
         uses_tls = endpoint.scheme == "https"
@@ -185,8 +180,6 @@ def _connection_pool(proxy_arguments: Mapping[str, Any], *, require_tls: bool) -
 
     minio's default pool trusts only public CAs.
     """
-    import urllib3
-
     base_class: Any = urllib3.ProxyManager if proxy_arguments else urllib3.PoolManager
 
     class RedirectCheckingPool(base_class):  # type: ignore[misc]

@@ -30,6 +30,7 @@ from kubefort_coordinator.core.daemon.port import listen_on
 from kubefort_coordinator.core.util.sampled_log import SampledLog
 from kubefort_coordinator.features.metrics.trust import Trust
 from kubefort_coordinator.features.replication.leadership import LeaderElection
+lazy from kubefort_coordinator.features.metrics import collect
 
 LOG = log.get("metrics")
 
@@ -171,8 +172,6 @@ class Endpoint(Watcher):
 
     async def _render(self, client_expiry: float) -> list[bytes]:
         """Return the text of all metrics, in pieces. Only the leader has those of the fleet."""
-        from kubefort_coordinator.features.metrics import collect  # prometheus_client, only if someone scrapes
-
         fleet_pieces: list[bytes] = []
         async with self._collecting:
             coordinator = self._election.serving

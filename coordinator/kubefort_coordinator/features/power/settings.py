@@ -6,6 +6,7 @@ No host gets these settings, so the operation does not wait for a dead host.
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from kubefort.config.power import bmc_errors, fencing_errors
 from kubefort.errors import InvalidInput
 from kubefort.model.operations.operation import PowerSettingsArguments
 from kubefort.model.text import format_names
@@ -44,8 +45,6 @@ class RecordPowerSettings(Phase):
 
 def check(arguments: PowerSettingsArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput if a setting is invalid or two hosts would share a BMC, and Refused for an unknown host."""
-    from kubefort.config.power import bmc_errors, fencing_errors
-
     coordinator.records.require_bootstrapped_cluster()
     bmcs = {host.name: host.bmc for host in coordinator.records.hosts() if host.name not in arguments.bmcs}
     for name, bmc in arguments.bmcs.items():

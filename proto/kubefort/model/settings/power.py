@@ -3,6 +3,7 @@
 import ipaddress
 import re
 from typing import Literal, NamedTuple
+from uuid import UUID
 
 from msgspec import field
 
@@ -118,8 +119,6 @@ def uuid_forms(text: str) -> frozenset[str]:
 
     SMBIOS 2.6 reverses each of the first three fields of RFC 4122, and IPMI 2.0 (section 20.8) all 16 bytes.
     """
-    from uuid import UUID
-
     try:
         given = UUID(text)
     except ValueError:

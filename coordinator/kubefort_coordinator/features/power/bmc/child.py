@@ -11,6 +11,8 @@ from kubefort.model.text import printable
 from msgspec.structs import replace
 
 from kubefort_coordinator.features.power.bmc.call import TIMEOUT_S, BmcRequest, PowerError
+lazy from kubefort_coordinator.features.power.bmc.ipmi import IpmiMachine
+lazy from kubefort_coordinator.features.power.bmc.redfish import RedfishMachine
 
 MAX_MESSAGE_LENGTH = 500
 STDOUT_FD = 1
@@ -63,11 +65,7 @@ def _connect(request: BmcRequest) -> Machine:
     address = parse_address(request.bmc.address)
     assert address is not None
     if address.protocol == "ipmi":
-        from kubefort_coordinator.features.power.bmc.ipmi import IpmiMachine
-
         return IpmiMachine(address, request)
-    from kubefort_coordinator.features.power.bmc.redfish import RedfishMachine
-
     return RedfishMachine(address, request)
 
 
