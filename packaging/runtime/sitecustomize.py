@@ -13,7 +13,7 @@ import importlib
 import marshal
 import os
 import sys
-from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, FileFinder, ModuleSpec, SourceFileLoader
+from importlib import machinery  # importing a name from machinery would need `warnings`, which startup.zip lacks
 
 MODULES = sys.path[-1]
 _INDEX_PLACE = 20  # the archive's comment: the offset and the size of the index, in ten digits each
@@ -22,7 +22,7 @@ Entry = tuple[bool, int, int, int, int]
 """Whether a module is a package, then the offset and size of its bytecode, and of its compressed source."""
 
 
-class Loader(SourceFileLoader):
+class Loader(machinery.SourceFileLoader):
     """Loads one module as if its source were at `path`, next to the extension modules and data files of its package."""
 
     def __init__(self, name: str, path: str, descriptor: int, entry: Entry) -> None:
@@ -60,14 +60,16 @@ class Finder:
         if not f"{directory}/".startswith(f"{MODULES}/"):
             raise ImportError(directory)  # Python then tries the next path hook
         self._package = directory[len(MODULES) + 1 :].replace("/", ".")
-        self._extensions = FileFinder(directory, (ExtensionFileLoader, EXTENSION_SUFFIXES))
+        self._extensions = machinery.FileFinder(
+            directory, (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES)
+        )
 
-    def find_spec(self, name: str, target: object = None) -> ModuleSpec | None:
+    def find_spec(self, name: str, target: object = None) -> machinery.ModuleSpec | None:
         for archive in self.archives:
             if entry := archive.index.get(name):
                 stem = f"{MODULES}/{name.replace('.', '/')}"
                 origin = f"{stem}/__init__.py" if entry[0] else f"{stem}.py"
-                spec = ModuleSpec(name, Loader(name, origin, archive.descriptor, entry), origin=origin)
+                spec = machinery.ModuleSpec(name, Loader(name, origin, archive.descriptor, entry), origin=origin)
                 spec.submodule_search_locations = [stem] if entry[0] else None
                 spec.has_location = True
                 return spec
