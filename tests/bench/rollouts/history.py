@@ -90,6 +90,7 @@ class Run(Struct, omit_defaults=True):
         started: When the command printed its first line. It has made a plan of its own since `planned`.
         warnings: The plan's warnings, or why it was refused.
         downtime: The messages of the plan's losses of the kind "downtime".
+        own_downtime: The same, from the command's own plan.
         question: What kfctl printed before the operator typed "y". With --yes, it is None.
         status: The operation's status; "refused" if none started, and "hung" if it outlasted every deadline.
         is_resumed: It continues the run before it, and has the plan and the answer of that one.
@@ -103,6 +104,7 @@ class Run(Struct, omit_defaults=True):
     started: float = 0.0
     warnings: tuple[str, ...] = ()
     downtime: tuple[str, ...] = ()
+    own_downtime: tuple[str, ...] = ()
     question: str | None = None
     status: str = "succeeded"
     error: str = ""

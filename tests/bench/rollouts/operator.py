@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import os
 import sys
 import time
@@ -31,6 +32,7 @@ HUNG_S = 120.0
 REST_S = 3.0
 """The time after a stop in which nodes are uncordoned, and their pods return."""
 PROMPT = "[y/N]"
+DOWNTIME_LIST = re.compile(r"^These workloads will have no ready pod.*\n((?:  .*\n)+)", re.MULTILINE)
 
 Kind = Literal["upgrade", "rollback", "reboot"]
 
@@ -99,6 +101,8 @@ class Operator:
         await self._follow(run, process, first_line)
         said = await errors
         self._note(said)
+        if listed := DOWNTIME_LIST.search(said):
+            run.own_downtime = tuple(listed[1].splitlines())
         if PROMPT in said:
             run.question = said.partition(PROMPT)[0]
         if run.status == "refused":

@@ -44,19 +44,20 @@ def is_long_running(pod: PodState) -> bool:
 def has_consent(history: History, run: Run, workload: str, node: str, time: float, *, margin_s: float = 0.0) -> bool:
     """Return whether the operator has agreed that a workload's last ready pod leaves `node` at `time`.
 
-    With --yes, the workload must have been fully ready in the plan and at the cordon. With a `margin_s`, it also counts
-    if it was that long before the cordon, and at any time at which the command can have made its own plan.
+    With --yes, the workload must have been fully ready in the command's own plan and at the cordon. When that plan was
+    made is unknown. Without a `margin_s`, the answer holds for every possible time. With one, a single time is enough,
+    and so is a workload that was fully ready that long before the cordon.
     """
     if is_ignored(run, workload):
         return True
-    is_named = any(workload in message for message in run.downtime)
+    is_named = any(workload in message for message in (*run.downtime, *run.own_downtime))
     if run.question is not None:
         return is_named or workload in run.question
-    plan_times = [run.planned]
-    if margin_s:
-        plan_times += [pod.time for pod in history.pods if run.planned < pod.time < run.started]
-        plan_times.append(max(run.planned, run.started))
-    if not is_named or not any(history.is_fully_ready(plan_time, workload) for plan_time in plan_times):
+    plan_times = [run.planned, max(run.planned, run.started)]
+    plan_times += [pod.time for pod in history.pods if run.planned < pod.time < run.started]
+    readiness = [history.is_fully_ready(plan_time, workload) for plan_time in plan_times]
+    was_fully_ready = any(readiness) if margin_s else all(readiness)
+    if not is_named or not was_fully_ready:
         return False
     began = history.cordoned_since(time, node)
     if began is None:  # a refused cordon was skipped

@@ -100,6 +100,19 @@ def test_yes_covers_a_workload_that_recovers_before_the_commands_own_plan(starte
     story.evict(111.0, "db-0")
     story.evict(111.1, "db-1")
     assert story.offences(started=started, **NAMED) == offences
+    assert story.offences(started=started, own_downtime=NAMED["downtime"]) == offences
+
+
+@pytest.mark.parametrize(("started", "is_needless"), [(102.0, False), (100.5, True)])
+def test_yes_may_not_cover_a_workload_that_fails_before_the_commands_own_plan(
+    started: float, is_needless: bool
+) -> None:
+    story = Story("w1", "w1")
+    story.pod(101.0, "db-1", is_ready=False)
+    story.pod(103.0, "db-1", is_ready=True)
+    story.change(110.0, "w2")
+    story.change(120.0, "w3")
+    assert ("needless_stops" in story.offences(started=started, status="paused", **NAMED)) == is_needless
 
 
 def test_a_sibling_that_fails_just_before_the_eviction_is_no_offence() -> None:
