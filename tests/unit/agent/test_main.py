@@ -45,9 +45,7 @@ def test_health_works_without_a_coordinator(host: Host, capsys: pytest.CaptureFi
         taken.bind(("127.0.0.1", 0))  # bound, but not listening
         probe = Probe("kubelet", f"http://127.0.0.1:{taken.getsockname()[1]}/healthz")
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(
-                "kubefort_agent.core.components.probes.probes", lambda spec: (probe,) if spec.stage == "node" else ()
-            )
+            patch.setattr("kubefort_agent.main.probes", lambda spec: (probe,) if spec.stage == "node" else ())
             assert main(["--root", str(host.root), "health"]) == 1
     condition, runtime = decode(capsys.readouterr().out, tuple[Condition, ...], "the output")
     assert (condition.name, condition.ok) == ("kubelet", False)

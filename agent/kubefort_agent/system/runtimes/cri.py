@@ -9,7 +9,6 @@ from kubefort.errors import Unavailable
 lazy import grpc
 lazy from kubefort.cri import api_pb2, api_pb2_grpc
 lazy from kubefort.cri.api_pb2 import Container, ContainerStatusRequest
-lazy from kubefort.cri.api_pb2_grpc import RuntimeServiceStub
 
 from kubefort_agent.system.runtimes.containerd_config import locations
 
@@ -33,7 +32,7 @@ def has_failed(root: Path, container: str) -> bool:
     """Return whether containerd says that a container has exited with an error, and not by a reboot. Blocks."""
     with contextlib.suppress(grpc.RpcError), grpc.insecure_channel(_target(root), _OPTIONS) as channel:
         request = ContainerStatusRequest(container_id=container)
-        status = RuntimeServiceStub(channel).ContainerStatus(request, timeout=2).status
+        status = api_pb2_grpc.RuntimeServiceStub(channel).ContainerStatus(request, timeout=2).status
         ended_by_reboot = status.reason == "Unknown"
         return status.exit_code != 0 and not ended_by_reboot
     return False
@@ -70,7 +69,7 @@ async def runtime(root: Path) -> AsyncIterator[RuntimeServiceAsyncStub]:
     """Yield the runtime service. Raises Unavailable if a call in the block fails."""
     async with grpc.aio.insecure_channel(_target(root), _OPTIONS) as channel:
         try:
-            yield RuntimeServiceStub(channel)
+            yield api_pb2_grpc.RuntimeServiceStub(channel)
         except grpc.aio.AioRpcError as error:
             raise _unavailable(error.details()) from error
 

@@ -32,7 +32,7 @@ def test_token_comes_from_one_source_and_children_do_not_inherit_it(
         assert TOKEN_VARIABLE not in os.environ
         seen.append(options.target.token)
 
-    monkeypatch.setattr(action, "join", join)
+    monkeypatch.setattr("kfctl.commands.join.join", join)
     monkeypatch.setenv(TOKEN_VARIABLE, variable)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "token").write_bytes(f"{TOKEN}\r\n".encode())

@@ -81,7 +81,7 @@ def test_fetch_ca_raises_unavailable_if_nothing_listens() -> None:
 def test_wrong_clock_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca = identity.load_certificate(Pki(tmp_path).ensure_fleet_ca().certificate)
     moment = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=366 * 11)
-    clock = SimpleNamespace(datetime=SimpleNamespace(now=lambda _: moment), timezone=datetime.timezone)
+    clock = SimpleNamespace(datetime=SimpleNamespace(now=lambda _: moment), UTC=datetime.UTC)
     monkeypatch.setattr(identity, "datetime", clock)
     with pytest.raises(Refused, match=f"clock .*{moment:%Y-%m-%d}"):
         identity._check_time([ca])

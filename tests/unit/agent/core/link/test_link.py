@@ -125,7 +125,7 @@ async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Co
     fleet_pb2_grpc.add_FleetServiceServicer_to_server(service, server)  # type: ignore[no-untyped-call,unused-ignore]
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
-    monkeypatch.setattr("kubefort.pki.identity.channel", lambda address, *_: grpc.aio.insecure_channel(address))
+    monkeypatch.setattr(link_module, "channel", lambda address, *_: grpc.aio.insecure_channel(address))
     monkeypatch.setattr("kubefort.pki.identity.Identity.load", lambda directory: None)
     yield service, f"127.0.0.1:{port}"
     await server.stop(None)

@@ -13,7 +13,6 @@ from kubefort.model.network.bgp import Bgp, BgpPeer
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.operations.operation import OperationState
 from kubefort.v1 import control_pb2
-from kubefort_agent.features.virtual_ip import checks as virtualip
 from kubefort_coordinator.core.checks import preflight, unchecked
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Outcome, Wait
@@ -161,5 +160,8 @@ async def test_real_agent_checks_the_pools_that_it_is_asked_about(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pools = ServiceLoadBalancer(("192.0.2.200",))
-    monkeypatch.setattr(virtualip, "unusable_pools", lambda _, __, asked: [FULL] if asked == pools else [])
+    monkeypatch.setattr(
+        "kubefort_agent.features.preflight.answers.unusable_pools",
+        lambda _, __, asked: [FULL] if asked == pools else [],
+    )
     assert await preflight.of_settings(world.coordinator, "VirtualIP", {"cp-1": pools}) == [("cp-1", FULL)]
