@@ -216,7 +216,7 @@ gate: $(if $(SOURCE),gate-requirements) deb ## Run the release suite: the journe
 
 # This needs no .venv, so that it fails at once in a fresh clone too.
 gate-requirements:
-	@$(BASE_PYTHON) -m tests.gate.requirements '$(SOURCE)' $(ONLY)
+	@$(or $(wildcard $(PYTHON)),$(BASE_PYTHON)) -m tests.gate.requirements '$(SOURCE)' $(ONLY)
 
 .PHONY: extended
 extended: deb apt-test ## Run the extended suite, one file at a time (root, many hours); variables: FILES, AGAIN

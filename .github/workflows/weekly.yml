@@ -24,6 +24,11 @@ jobs:
           persist-credentials: false
       - name: Free disk space for the lab
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache
+      - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
+        with:
+          python-version-file: .python-version
+      - name: Put Python on root's PATH
+        run: sudo ln -s "$(command -v "python$(cat .python-version)")" /usr/local/bin/
       - name: Run the journey
         env:
           JOURNEY: ${{ matrix.journey }}
@@ -57,6 +62,11 @@ jobs:
           sudo install "$RUNNER_TEMP/hydrophone" /usr/local/bin
       - name: Free disk space for the lab
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache
+      - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
+        with:
+          python-version-file: .python-version
+      - name: Put Python on root's PATH
+        run: sudo ln -s "$(command -v "python$(cat .python-version)")" /usr/local/bin/
       - name: Run the test
         env:
           TEST: ${{ matrix.test }}

@@ -10,7 +10,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.hosts.reasons import RESTORED_AT_START
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.pki import enrolment_state
-from kubefort.system import files, log, paths
+from kubefort.system import file_status, files, log, paths
 from kubefort.system.sd_notify import notify, watchdog
 from kubefort.v1 import fleet_pb2
 
@@ -67,7 +67,7 @@ class Agent:
         host_paths = HostPaths(root)
         self._identity = host_paths.path(paths.IDENTITY)
         certificate = self._identity / "tls.crt"
-        if not certificate.exists():
+        if not file_status.exists(certificate):
             raise Unavailable("this host has not joined a fleet", "run `kfctl join` with a token from the coordinator")
         repaired_records = repair_records(host_paths)
         self._specs = SpecFile(host_paths.path(paths.SPEC))

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from kubefort.disks import WAITING, DataDirectory, Disks, etcd_would_found
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 
 lazy from kubefort_agent.system import Host
 lazy from kubefort_agent.system.runtimes import containerd_store
@@ -52,7 +52,7 @@ def _start_blocker(service: str, root: Path) -> str | None:
 def _would_forget_containers(root: Path, containerd_root: Path) -> bool:
     """Return whether containerd's database is missing or empty although containers of pods are running."""
     database = _below(root, containerd_root / paths.CONTAINERD_RECORDS)
-    if database.exists() and database.stat().st_size > 0:
+    if file_status.exists(database) and database.stat().st_size > 0:
         return False
     # Any version will do: it only selects the snapshotter.
     store = containerd_store.ContainerdStore(Host(root), version="2.0")
@@ -61,7 +61,7 @@ def _would_forget_containers(root: Path, containerd_root: Path) -> bool:
 
 def _record_coordinator_directory(root: Path) -> None:
     """Record the coordinator's directory if it is in use. This happens here, because the host may have no agent."""
-    is_in_use = _below(root, paths.DATABASE).exists() or _below(root, paths.COORDINATORS).exists()
+    is_in_use = file_status.exists(_below(root, paths.DATABASE)) or file_status.exists(_below(root, paths.COORDINATORS))
     if not is_in_use:
         return
     disks = Disks(root)

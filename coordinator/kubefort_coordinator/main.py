@@ -10,6 +10,8 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from kubefort.system import file_status
+
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
@@ -225,7 +227,7 @@ def _describe_backup(arguments: argparse.Namespace) -> StoredState:
 
 def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
     """Return the snapshots that this host's replica knows. Raises Refused if the host has no replica."""
-    if not (state_dir / paths.REPLICA.name).exists():
+    if not file_status.exists(state_dir / paths.REPLICA.name):
         raise Refused(f"no copy of the state in etcd found in {state_dir}", "run `kfctl etcd snapshot list`")
     with contextlib.closing(SqliteStore(state_dir / paths.REPLICA.name)) as store:
         return tuple(
@@ -257,7 +259,9 @@ def _read_secret() -> str:
 
 def setup(state_dir: Path, address: str, csr: Path | None, certificate_out: Path | None) -> str:
     """Create any missing keys and state, sign an operator's CSR if one is given, and return the CA certificate hash."""
-    is_state_in_etcd = (state_dir / paths.REPLICA.name).exists() and not (state_dir / paths.DATABASE.name).exists()
+    is_state_in_etcd = file_status.exists(state_dir / paths.REPLICA.name) and not file_status.exists(
+        state_dir / paths.DATABASE.name
+    )
     if is_state_in_etcd:
         raise Refused(
             "this host already runs a coordinator whose state is stored in etcd",

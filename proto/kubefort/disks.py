@@ -19,7 +19,7 @@ from typing import NamedTuple
 from kubefort.errors import InvalidInput
 from kubefort.model.document import Document, decode, encode
 from kubefort.model.hosts.disks import MissingData
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.mounts import Mounts, table
 from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, MANIFESTS, SCRATCH_DISKS, STATE
 
@@ -216,7 +216,7 @@ class Disks:
     def remember(self, host: str, directory: DataDirectory) -> None:
         """Mark and record a directory if it exists and its data is not missing. Safe to interrupt. Raises OSError."""
         local = self._local(directory.path)
-        if not local.is_dir() or self._find_missing_data(directory) is not None:
+        if not file_status.is_dir(local) or self._find_missing_data(directory) is not None:
             return
         real_path = self._mounts.resolve(str(directory.path))
         place = _Place(real_path, self._mounts.holding(real_path))
@@ -250,15 +250,15 @@ class Disks:
             self.records[directory.name] = new
 
         # A second marker inside etcd's data moves with it, even if the first is left behind (see _TELLTALE_FILES).
-        has_etcd_log = directory.name == "etcd" and (local / "member/wal").is_dir()
-        if has_etcd_log and not (local / _ETCD_MARKER).exists():
+        has_etcd_log = directory.name == "etcd" and file_status.is_dir(local / "member/wal")
+        if has_etcd_log and not file_status.exists(local / _ETCD_MARKER):
             files.write(local / _ETCD_MARKER, b"")
 
     def forget(self, name: str) -> None:
         """Stop waiting for a directory, so that whatever it holds counts as new. Only its own marker is removed."""
         record = self.records.pop(name, None)
         records_directory = self._local(DISK_RECORDS)
-        if records_directory.is_dir():
+        if file_status.is_dir(records_directory):
             files.remove(records_directory / name)
             with contextlib.suppress(OSError):  # it may have other records
                 records_directory.rmdir()
@@ -285,7 +285,7 @@ def etcd_can_found(root: Path) -> bool:
         manifest = (root / MANIFESTS.relative_to("/") / "etcd.yaml").read_bytes()
     except OSError:
         return False
-    is_managed = (root / _ETCD_STARTED.relative_to("/")).exists() or "etcd" in Disks(root).records
+    is_managed = file_status.exists(root / _ETCD_STARTED.relative_to("/")) or "etcd" in Disks(root).records
     return is_managed and b"initial-cluster-state=existing" not in manifest
 
 

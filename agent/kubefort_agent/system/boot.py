@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from kubefort.system import file_status
 from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run, stream_lines
 
@@ -97,7 +98,7 @@ class RebootCheck:
         """List each reason separately, so that one that no reboot removes does not hide a new one."""
         installed = [path.name.removeprefix("vmlinuz-") for path in (self._root / "boot").glob("vmlinuz-*")]
         reasons = [f"kernel {kernel} is installed" for kernel in newer_kernels(self._kernel, installed)]
-        reasons += [f"/{name} exists" for name in _MARKERS if (self._root / name).exists()]
+        reasons += [f"/{name} exists" for name in _MARKERS if file_status.exists(self._root / name)]
         reasons += [f"{name} was updated" for name in sorted(await self._updated_packages())]
         return tuple(reasons)
 
@@ -106,7 +107,7 @@ class RebootCheck:
         packages: set[str] = set()
         with contextlib.suppress(OSError):
             packages.update((self._root / _PACKAGES).read_text(errors="replace").split())
-        if shutil.which("dnf") and any((self._root / name).exists() for name in _RPM_DATABASES):
+        if shutil.which("dnf") and any(file_status.exists(self._root / name) for name in _RPM_DATABASES):
             with contextlib.suppress(CommandFailed):
                 # The separate command `needs-restarting` is in a package that most hosts lack.
                 output = await run("dnf", "needs-restarting", "-r", check=False, timeout=120)

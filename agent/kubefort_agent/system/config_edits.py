@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.model.document import decode, encode
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import EDITS
 
 MAX_BYTES = 1 << 20
@@ -77,7 +77,7 @@ def local(root: Path, path: str) -> Path:
     """Return the file behind a host path. Symlinks are followed, so that an edit does not replace them."""
     file = root / path.lstrip("/")
     for _ in range(_MAX_SYMLINKS):
-        if not file.is_symlink():
+        if not file_status.is_symlink(file):
             break
         target = os.readlink(file)
         base = root if target.startswith("/") else file.parent
@@ -125,7 +125,7 @@ class Edits:
         self._root = root
         self._syntax = syntax
         self.path = root / str(EDITS / f"{name}.json").lstrip("/")
-        stored = self.path.read_bytes() if self.path.exists() else b"{}"
+        stored = self.path.read_bytes() if file_status.exists(self.path) else b"{}"
         self.records = decode(stored, dict[str, ConfigEditRecord], str(self.path))
 
     def original(self, path: str) -> bytes | None:
@@ -177,7 +177,7 @@ class Edits:
             if not record.private:
                 continue
             file = local(self._root, path)
-            if file.exists() and file.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
+            if file_status.exists(file) and file.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO):
                 paths.append(path)
         return paths
 
@@ -207,7 +207,7 @@ class Edits:
 
         # Restrict the mode before a password is written, and restore it only after the last one is gone.
         new_mode = mode & stat.S_IRWXU if private else mode
-        if private and file.exists():
+        if private and file_status.exists(file):
             file.chmod(new_mode)
         files.rewrite(file, text, new_mode)
         if was_private and not private:
@@ -216,7 +216,7 @@ class Edits:
     def _missing_directories(self, path: str) -> tuple[str, ...]:
         """Return the directories above a file that do not exist, deepest first."""
         parents = [str(parent) for parent in Path(path).parents]
-        return tuple(parent for parent in parents if not local(self._root, parent).exists())
+        return tuple(parent for parent in parents if not file_status.exists(local(self._root, parent)))
 
     def restore(self) -> None:
         """Remove Kubefort's keys from all files. A file that the owner has deleted or made invalid stays as it is."""
@@ -230,7 +230,7 @@ class Edits:
                 files.remove(file)
             elif read(self._root, path) not in (None, original):  # it still exists, and has Kubefort's keys
                 files.rewrite(file, original)
-            if record.private and file.exists():
+            if record.private and file_status.exists(file):
                 content = self._syntax.parse(original or b"", path)
                 if not _has_password(content):
                     file.chmod(record.mode)
@@ -257,7 +257,7 @@ def _remove_empty_parents(data: Data, key: Key, original: Data) -> None:
 def _owners_mode(file: Path, earlier: ConfigEditRecord | None) -> int:
     """Return the mode that the owner gave a file. That of a private file is Kubefort's, so the record tells."""
     is_private = earlier is not None and earlier.private
-    if file.exists() and not is_private:
+    if file_status.exists(file) and not is_private:
         return stat.S_IMODE(file.stat().st_mode)
     return earlier.mode if earlier else 0o644
 
@@ -271,5 +271,5 @@ def _adds_password(old: Data, new: Data) -> bool:
 
 
 def _remove_if_empty(directory: Path) -> None:
-    if directory.is_dir() and not any(directory.iterdir()):
+    if file_status.is_dir(directory) and not any(directory.iterdir()):
         directory.rmdir()

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import psutil
 from kubefort.kubeadm.addresses import network_of
 from kubefort.model.hosts.status import Facts
+from kubefort.system import file_status
 from kubefort.system.files import text_or_empty
 
 from kubefort_agent.system import processes
@@ -93,12 +94,12 @@ def os_family(release: dict[str, str]) -> str:
 
 
 def cgroup_version(root: Path = Path("/")) -> int:
-    return 2 if (root / "sys/fs/cgroup/cgroup.controllers").exists() else 1
+    return 2 if file_status.exists(root / "sys/fs/cgroup/cgroup.controllers") else 1
 
 
 def _cgroup_driver(version: int, root: Path) -> str:
     """Choose cgroupfs on cgroup v1, because systemd may not own every controller mount (as in a container)."""
-    return "systemd" if version == 2 and (root / "run/systemd/system").is_dir() else "cgroupfs"
+    return "systemd" if version == 2 and file_status.is_dir(root / "run/systemd/system") else "cgroupfs"
 
 
 def _oom_restricted(root: Path) -> bool:
@@ -113,7 +114,7 @@ def _find_cni_directory(root: Path) -> str:
     """Return the first directory that is not a link and has the bridge plugin, or else the usual one."""
     for directory in _CNI_DIRECTORIES:
         local = root / directory.lstrip("/")
-        if not local.is_symlink() and (local / "bridge").exists():
+        if not file_status.is_symlink(local) and file_status.exists(local / "bridge"):
             return directory
     return _CNI_DIRECTORIES[0]
 
@@ -127,7 +128,7 @@ async def gather(root: Path = Path("/")) -> HostFacts:
         containerd_version=await installations.own_containerd_version(),
         containerd_socket=containerd_config.locations(root).socket,
         containerd_certs_dir=await containerd_config.certs_directory(root),
-        selinux=(root / "sys/fs/selinux/enforce").exists(),
+        selinux=file_status.exists(root / "sys/fs/selinux/enforce"),
         os_family=os_family(os_release(root)),
         cni_bin_dir=installations.own_cni_directory(root) or _find_cni_directory(root),
         oom_restricted=_oom_restricted(root),

@@ -5,6 +5,8 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.system import file_status
+
 
 @dataclass
 class HostPaths:
@@ -23,7 +25,7 @@ class HostPaths:
     def resolve(self, path: Path) -> Path:
         """Like `path`, but follow one symlink, such as kubelet's PEM file. The link target is a host path."""
         local = self.path(path)
-        return self.path(os.readlink(local)) if local.is_symlink() else local
+        return self.path(os.readlink(local)) if file_status.is_symlink(local) else local
 
 
 @functools.lru_cache(1024)

@@ -3,6 +3,7 @@
 import platform
 from pathlib import Path
 
+from kubefort.system import file_status
 from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run
 
@@ -26,10 +27,10 @@ def write_sysctl(name: str, value: str, root: Path) -> None:
 
 def has_module(name: str, root: Path) -> bool:
     """Return whether a module is loaded or built in, according to /proc, /sys and /lib/modules."""
-    if (root / "sys/module" / name).is_dir():
+    if file_status.is_dir(root / "sys/module" / name):
         return True
     # A built-in module may show only by what it provides.
-    if name == "br_netfilter" and (root / "proc/sys/net/bridge").exists():
+    if name == "br_netfilter" and file_status.exists(root / "proc/sys/net/bridge"):
         return True
     if name in text_or_empty(root / "proc/filesystems").split():
         return True

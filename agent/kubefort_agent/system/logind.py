@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+from kubefort.system import file_status
 from kubefort.system.process import run
 
 DEFAULT_DELAY_S = 5.0
@@ -15,7 +16,7 @@ def inhibit_delay(root: Path, *, without: Path | None = None) -> float:
     """Return InhibitDelayMaxSec in seconds, as it would be if the drop-in `without` did not exist."""
     delay = DEFAULT_DELAY_S
     for path in _config_files(root):
-        if path == without or not path.is_file():
+        if path == without or not file_status.is_file(path):
             continue
         text = path.read_text(errors="replace")
         for value in re.findall(r"^[ \t]*InhibitDelayMaxSec[ \t]*=(.*)$", text, re.MULTILINE):
@@ -28,7 +29,7 @@ def _config_files(root: Path) -> list[Path]:
     main_file = None
     drop_ins = {}
     for directory in _DIRECTORIES:
-        if (root / directory / "logind.conf").exists():
+        if file_status.exists(root / directory / "logind.conf"):
             main_file = root / directory / "logind.conf"
         for path in (root / directory / "logind.conf.d").glob("*.conf"):
             drop_ins[path.name] = path

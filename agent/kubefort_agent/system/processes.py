@@ -16,6 +16,7 @@ from typing import NamedTuple
 import psutil
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
+from kubefort.system import file_status
 from kubefort.system.files import text_or_empty, visible
 
 from kubefort_agent.system.log_lines import PODS
@@ -94,7 +95,7 @@ def outside_workloads(root: Path, allowed_pods: Set[str] = frozenset()) -> list[
 def _cgroup_hierarchy(root: Path) -> Path | None:
     """Return the top directory of cgroup v2, or of v1's pids controller, or None if neither is mounted."""
     for directory in (root / "sys/fs/cgroup", root / "sys/fs/cgroup/pids"):
-        if (directory / "cgroup.procs").exists():
+        if file_status.exists(directory / "cgroup.procs"):
             return directory
     return None
 

@@ -4,7 +4,7 @@ import contextlib
 import re
 from pathlib import Path
 
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.system.systemd import Systemd
@@ -71,7 +71,7 @@ async def restore(
     Units come first: they have the area's options, and they create a zram device. What cannot be turned on is left off.
     """
     fstab = root / "etc/fstab"
-    if fstab.exists():
+    if file_status.exists(fstab):
         text = _read_fstab(fstab)
         if MARK in text:
             _write_fstab(fstab, text.replace(MARK, ""))

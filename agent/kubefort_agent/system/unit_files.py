@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from kubefort.system import file_status
+
 from kubefort_agent.system.config_edits import local
 
 MAX_BYTES = 1 << 20
@@ -28,7 +30,7 @@ class Line(NamedTuple):
 def read(root: Path, path: Path | str) -> str:
     """Return the first MAX_BYTES of a regular file, or "" if it is not one or cannot be read."""
     try:
-        if not (file := local(root, str(path))).is_file():
+        if not file_status.is_file(file := local(root, str(path))):
             return ""
         with file.open("rb") as stream:
             return stream.read(MAX_BYTES).decode(errors="replace")
@@ -40,13 +42,13 @@ def texts(unit: str, root: Path) -> dict[str, str]:
     """Return the paths and texts of the unit file and its drop-ins, in the order in which systemd reads them."""
     unit_paths = [f"{directory}/systemd/system/{unit}" for directory in _DIRECTORIES]
     # A file in an earlier directory hides those of the same name in later ones.
-    existing = [path for path in unit_paths if local(root, path).is_file()]
+    existing = [path for path in unit_paths if file_status.is_file(local(root, path))]
     drop_ins: dict[str, str] = {}
     for unit_path in unit_paths:
         for file in root.glob(f"{unit_path.lstrip('/')}.d/*.conf"):
             drop_ins.setdefault(file.name, f"{unit_path}.d/{file.name}")
     paths = existing[:1] + [drop_ins[name] for name in sorted(drop_ins)]
-    return {path: read(root, path) for path in paths if local(root, path).is_file()}
+    return {path: read(root, path) for path in paths if file_status.is_file(local(root, path))}
 
 
 def lines(files: Mapping[str, str]) -> Iterator[Line]:

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.network import vip, vip_services
+from kubefort.system import file_status
 
 from kubefort_agent.vip import client, metrics
 from kubefort_agent.vip.drain import ConnectionDrain
@@ -118,11 +119,11 @@ def _cleanup(paths: _Paths) -> None:
     """Remove what a killed process left behind, for the API's virtual IP and for Service addresses."""
     try:
         # On any other host, a missing vip.json is an error.
-        has_only_services = not paths.config.exists() and paths.services.exists()
+        has_only_services = not file_status.exists(paths.config) and file_status.exists(paths.services)
         if not has_only_services:
             _cleanup_virtual_ip(paths.config)
     finally:
-        if paths.services.exists():
+        if file_status.exists(paths.services):
             NftRunner(paths.run_dir).remove(still_announced=left_over())
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput, KubefortError, describe
 from kubefort.model.network import vip, vip_services
+from kubefort.system import file_status
 
 from kubefort_agent.vip import realtime
 from kubefort_agent.vip.anycast import Anycast
@@ -42,7 +43,7 @@ class Process:
         # The two parts. Each is None while it does not run.
         self._api: Loop | Anycast | None = None
         self._services: Services | None = None
-        if not services_path.exists():
+        if not file_status.exists(services_path):
             # Without Service addresses, the process has no other reason to run. So let an invalid vip.json raise here.
             self._api = self._open_api()
 

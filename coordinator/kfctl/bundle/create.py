@@ -31,7 +31,7 @@ from kubefort.model.releases.bundle import (
 from kubefort.model.settings.addons import HELM
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import Version, parse, rules
-from kubefort.system import files, untrusted_files
+from kubefort.system import file_status, files, untrusted_files
 from kubefort.system.process import run
 
 from kfctl.bundle import addons, kubeadm_source
@@ -334,7 +334,7 @@ def balancer_images(cluster: Cluster) -> tuple[str, ...]:
 
 def _refuse_foreign_manifest(directory: Path) -> None:
     try:
-        if (directory / MANIFEST).exists():
+        if file_status.exists(directory / MANIFEST):
             read_manifest(directory)
     except InvalidInput as error:
         raise Refused(

@@ -17,7 +17,7 @@ from typing import Any
 import requests.utils
 import urllib3
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.system import files, tls
+from kubefort.system import file_status, files, tls
 lazy from rich import console, progress
 
 from kfctl.bundle.redirects import Redirects
@@ -186,12 +186,12 @@ def download(
     """
     if not re.fullmatch("[0-9a-f]{64}", sha256):
         raise InvalidInput(f"no SHA-256 checksum is known for {url}")
-    if target.is_file() and files.sha256(target) == sha256:
+    if file_status.is_file(target) and files.sha256(target) == sha256:
         return
     target.parent.mkdir(parents=True, exist_ok=True)
     partial = target.with_name(f".{target.name}.part")
     # What an earlier run left may be damaged, or of another version. Then a second attempt starts from the beginning.
-    attempts = 2 if partial.exists() else 1
+    attempts = 2 if file_status.exists(partial) else 1
     for _ in range(attempts):
         retrying(lambda: _download_rest(url, partial, authorizations, limit), bytes_received=lambda: _size(partial))
         actual_sha256 = files.sha256(partial)
@@ -206,7 +206,7 @@ def download(
 
 
 def _size(path: Path) -> int:
-    return path.stat().st_size if path.exists() else 0
+    return path.stat().st_size if file_status.exists(path) else 0
 
 
 def _download_rest(url: str, partial: Path, authorizations: Mapping[str, str] | None, limit: int) -> None:

@@ -8,7 +8,7 @@ from typing import Literal
 from kubefort.errors import InvalidInput
 from kubefort.model.releases.bundle import MANIFEST, Bundle, Manifest, read_bundle
 from kubefort.model.releases.release import SUMS, read_release
-from kubefort.system import untrusted_files
+from kubefort.system import file_status, untrusted_files
 
 
 def verify(directory: Path, keys: Sequence[str] = ()) -> Manifest:
@@ -51,12 +51,12 @@ class Verified:
 
 def verify_directory(directory: Path, keys: Sequence[str] = ()) -> Verified:
     """Verify a bundle or a release. Raises InvalidInput, or Refused if there are `keys` and none of them signed it."""
-    if (directory / MANIFEST).exists():
+    if file_status.exists(directory / MANIFEST):
         bundle = read_bundle(directory, keys)
         manifest = verify_files(bundle)
         signer = bundle.require_signed(keys)
         return Verified("bundle", manifest.kubernetes_version, len(manifest.artifacts), signer)
-    if not (directory / SUMS).exists():
+    if not file_status.exists(directory / SUMS):
         raise InvalidInput(
             f"{directory} has neither {MANIFEST} nor {SUMS}",
             "specify a directory from `kfctl bundle create`, or one with the packages of a Kubefort release",

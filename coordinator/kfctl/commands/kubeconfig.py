@@ -4,6 +4,7 @@ from pathlib import Path
 
 import click
 from kubefort.errors import Refused
+from kubefort.system import file_status
 lazy from kubefort.system import files
 
 from kfctl.cli.options import DURATION, run
@@ -54,7 +55,7 @@ def command(config: Path, user: str | None, groups: tuple[str, ...], ttl: float 
         click.echo(content, nl=False)
         click.echo(summary, err=True)
         return
-    if file.exists() and access(file.read_bytes()) != access(content.encode()):
+    if file_status.exists(file) and access(file.read_bytes()) != access(content.encode()):
         raise Refused(
             f"cannot overwrite {file}: it is not a kubeconfig for this cluster and user alone",
             "move the file away, or pass another path to --output-file",

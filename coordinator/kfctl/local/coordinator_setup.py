@@ -11,7 +11,7 @@ from kubefort.model.hosts import coordinators
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.identity import Identity
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 from kubefort.system.process import CommandFailed, run
 
 from kfctl.api import credentials
@@ -71,7 +71,7 @@ def is_only_coordinator() -> bool:
 
 def is_root_on_coordinator() -> bool:
     """Return whether kfctl runs as root on a host that has the state of one of the cluster's coordinators."""
-    return not contexts.is_remote() and os.geteuid() == 0 and paths.COORDINATOR.is_dir()
+    return not contexts.is_remote() and os.geteuid() == 0 and file_status.is_dir(paths.COORDINATOR)
 
 
 async def _operator_of_replica(config: Path) -> Operator:

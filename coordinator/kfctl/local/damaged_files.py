@@ -12,7 +12,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
 from kubefort.model.reports.health import Finding
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 
 _STOP = "systemctl stop kubefort-coordinator"
 _RANDOM_KEY_BYTES = 32
@@ -92,7 +92,7 @@ def _damaged_agent_records() -> list[Path]:
     damaged = []
     for record in _torn_files(records):
         copy = files.copy_of(record)
-        if _is_torn(copy) or not copy.exists():
+        if _is_torn(copy) or not file_status.exists(copy):
             damaged.append(record)
     return damaged
 
@@ -128,7 +128,9 @@ def _has_lost_data(database: Path, spec: NodeSpec | None) -> bool:
     A database that is missing or cannot be read is no evidence of damage.
     """
     try:
-        expects_cluster = spec is not None and spec.reaches("node") and (database.parent / "pki/cluster").exists()
+        expects_cluster = (
+            spec is not None and spec.reaches("node") and file_status.exists(database.parent / "pki/cluster")
+        )
         if database.stat().st_size == 0:
             return expects_cluster
         with contextlib.closing(sqlite3.connect(f"{database.as_uri()}?mode=ro", uri=True)) as connection:

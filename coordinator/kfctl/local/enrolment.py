@@ -25,7 +25,7 @@ from kubefort.model.operations.operation import OperationState
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
 from kubefort.pki.identity import Identity
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 from kubefort.system.retry import backoff, within
 from kubefort.v1 import fleet_pb2 as wire
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
@@ -219,7 +219,7 @@ async def _is_cleaning() -> bool:
 
 def _load_or_create_key(directory: Path) -> str:
     """Return the key for this enrolment. It stays on disk so that the coordinator recognizes a retry after a crash."""
-    if (directory / _REQUEST_KEY).is_file():
+    if file_status.is_file(directory / _REQUEST_KEY):
         return (directory / _REQUEST_KEY).read_text()
     key = identity.new_key()
     files.make_directory(directory, 0o700)
@@ -236,7 +236,9 @@ async def enrol(target: JoinTarget, address: str, ignored: tuple[str, ...]) -> E
     await this_host.stop_service(AGENT)  # an agent that is clearing an old enrolment must not delete the new one
     ca = await _retry_while_busy(lambda: asyncio.to_thread(identity.fetch_ca, target.address, target.ca_cert_hash))
     key = _load_or_create_key(paths.IDENTITY)
-    has_kubernetes_data = (paths.ETCD_DATA / "member").exists() or (paths.KUBERNETES / "kubelet.conf").exists()
+    has_kubernetes_data = file_status.exists(paths.ETCD_DATA / "member") or file_status.exists(
+        paths.KUBERNETES / "kubelet.conf"
+    )
     request = wire.EnrolRequest(
         token=target.token,
         csr=identity.new_csr(key, facts.hostname),

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.config import kubectl
 from kubefort.errors import KubefortError
-from kubefort.system import search_path
+from kubefort.system import file_status, search_path
 
 from kfctl.output.progress import Reporter
 
@@ -42,7 +42,7 @@ def path_advice(caller_path: str | None) -> str | None:
 
     On Enterprise Linux, sudo's secure_path lacks /usr/local/bin.
     """
-    if caller_path is None or not BINARY.exists() or shutil.which(BINARY.name, path=caller_path):
+    if caller_path is None or not file_status.exists(BINARY) or shutil.which(BINARY.name, path=caller_path):
         return None
     return (
         f"kubectl: {BINARY.parent} is not on your PATH. In a root shell, run `export PATH=$PATH:{BINARY.parent}`. "

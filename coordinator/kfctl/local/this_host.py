@@ -16,7 +16,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import network_of, parse_address
 from kubefort.model.hosts.status import Facts
 from kubefort.model.settings.cluster import flag_values
-from kubefort.system import own_addresses, paths
+from kubefort.system import file_status, own_addresses, paths
 from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import backoff, within
@@ -242,7 +242,7 @@ async def facts(address: str) -> Facts:
         architecture=system.machine,
         cpus=os.cpu_count() or 0,
         memory=_memory_bytes(),
-        cgroup_version=2 if Path("/sys/fs/cgroup/cgroup.controllers").exists() else 1,
+        cgroup_version=2 if file_status.exists(Path("/sys/fs/cgroup/cgroup.controllers")) else 1,
         time=time.time(),
     )
 

@@ -22,6 +22,7 @@ from kubefort.model.settings.addons import MAX_BYTES, Addon
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import pinned
+from kubefort.system import file_status
 
 MAX_TOTAL_BYTES = 8 << 20
 """For all add-ons together. Their files are part of the coordinator state."""
@@ -145,7 +146,7 @@ def _read_limited(path: Path, limit: int = MAX_BYTES) -> bytes:
 
 def _read_chart(path: Path) -> bytes:
     """Return the archive of a chart that is given as a directory or as a .tgz file."""
-    if path.is_dir():
+    if file_status.is_dir(path):
         return _archive_chart(path)
     content = _read_limited(path)
     if not content.startswith(_GZIP_MAGIC):
@@ -155,7 +156,7 @@ def _read_chart(path: Path) -> bytes:
 
 def _archive_chart(directory: Path) -> bytes:
     """Pack a chart's directory without times or owners, so that the same files always give the same bytes."""
-    if not (directory / "Chart.yaml").is_file():
+    if not file_status.is_file(directory / "Chart.yaml"):
         raise InvalidInput(f"{directory} is not a chart: it has no Chart.yaml", _HINT)
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
@@ -185,7 +186,7 @@ def _chart_files(root: Path) -> Iterator[Path]:
         directories[:] = sorted(name for name in directories if not is_ignored(Path(parent, name)))
         for name in sorted(names):
             file = Path(parent, name)
-            if file.is_file() and not is_ignored(file):
+            if file_status.is_file(file) and not is_ignored(file):
                 yield file
 
 
@@ -193,7 +194,7 @@ def _read_ignore_rules(root: Path) -> list[str]:
     """Return the default rules and those of the chart's .helmignore, without comments (#) and negations (!)."""
     rules = list(_ALWAYS_IGNORED)
     helmignore = root / ".helmignore"
-    if helmignore.is_file():
+    if file_status.is_file(helmignore):
         for line in helmignore.read_text(errors="replace").splitlines():
             rule = line.strip()
             if rule and not rule.startswith(("#", "!")):
@@ -215,4 +216,4 @@ def _matches_rule(path: Path, root: Path, rule: str) -> bool:
         return False
     if not all(fnmatchcase(part, pattern) for part, pattern in zip(parts, patterns, strict=True)):
         return False
-    return path.is_dir() or not rule.endswith("/")
+    return file_status.is_dir(path) or not rule.endswith("/")

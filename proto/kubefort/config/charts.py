@@ -13,6 +13,7 @@ import yaml
 
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.settings.addons import Chart
+from kubefort.system import file_status
 from kubefort.system.process import CommandFailed, run
 
 TIMEOUT_S = 300
@@ -73,7 +74,7 @@ async def _pull_once(helm: Path, chart: Chart, target: Path, mirrors: Mapping[st
                 "`version` or `chart` in cluster.yaml, or pass --registry-mirror for an oci:// repository",
             ) from error
         archive = next(Path(staging).iterdir())
-        os.replace(archive, target / archive.name if target.is_dir() else target)
+        os.replace(archive, target / archive.name if file_status.is_dir(target) else target)
 
 
 async def add_dependencies(helm: Path, directory: Path, mirrors: Mapping[str, str] = {}) -> list[str]:
@@ -81,7 +82,7 @@ async def add_dependencies(helm: Path, directory: Path, mirrors: Mapping[str, st
 
     Like `helm dependency build`, this follows Chart.lock; but it needs no `helm repo add`, and removes nothing.
     """
-    if not directory.is_dir():
+    if not file_status.is_dir(directory):
         return []
     missing = await _missing_dependencies(helm, directory)
     if not missing:
@@ -133,7 +134,7 @@ def _read_dependencies(directory: Path, *file_names: str) -> dict[str, _Dependen
     dependencies: dict[str, _Dependency] = {}
     for file_name in file_names:
         path = directory / file_name
-        if not path.is_file():
+        if not file_status.is_file(path):
             continue
         document = yaml.load(path.read_bytes(), yaml.BaseLoader) or {}  # noqa: S506 - strings only
         for entry in document.get("dependencies") or ():

@@ -17,7 +17,7 @@ import yaml
 
 from kubefort.config import kubectl_yaml
 from kubefort.errors import KubefortError
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 from kubefort.system.process import CommandFailed, run
 
 DIRECTORY = paths.STATE / "kubectl"
@@ -41,7 +41,7 @@ def users(directory: Path) -> list[str]:
 async def add(directory: Path, user: str) -> tuple[str, bool]:
     """Add the entry for `user`. Return the context's name and whether it is current. Raises KubefortError."""
     name_file = directory / USERS / user
-    if not name_file.exists() or files.is_torn(name_file.read_bytes()):
+    if not file_status.exists(name_file) or files.is_torn(name_file.read_bytes()):
         # The random part keeps clusters of the same name apart, and makes sure that no entry of the user's is replaced.
         cluster_name = yaml.safe_load((directory / SOURCE).read_bytes())["clusters"][0]["name"]
         files.write(name_file, f"{cluster_name}-{os.urandom(3).hex()}", 0o600)
@@ -152,8 +152,8 @@ def _edit_file(path: Path, action: Action, name: str, source: str) -> bool:
     if after != before:
         has_content = any(value for key, value in after.items() if key not in ("apiVersion", "kind"))
         # An empty kubeconfig is removed, unless that would break the user's symlink.
-        if has_content or path.is_symlink():
-            if not path.parent.is_dir():
+        if has_content or file_status.is_symlink(path):
+            if not file_status.is_dir(path.parent):
                 path.parent.mkdir(0o700)
             files.write(target, kubectl_yaml.dump(after, sort_keys=False), 0o600)
         else:
@@ -166,9 +166,9 @@ def _edit_file(path: Path, action: Action, name: str, source: str) -> bool:
 
 def _read_kubeconfig(path: Path) -> dict[str, Any]:
     """Return a kubeconfig, which is empty if the file is missing. Raises ValueError if the file is something else."""
-    if not path.exists():
+    if not file_status.exists(path):
         return {}
-    if not path.is_file() or path.stat().st_size > _MAX_BYTES:
+    if not file_status.is_file(path) or path.stat().st_size > _MAX_BYTES:
         raise ValueError(path)
     config: dict[str, Any] = yaml.safe_load(path.read_bytes()) or {}
     if config.get("kind", "Config") != "Config":

@@ -6,6 +6,7 @@ from typing import Any
 
 from kubefort.config import kubectl_yaml
 from kubefort.errors import InvalidInput
+from kubefort.system import file_status
 
 Object = dict[str, Any]
 
@@ -51,9 +52,11 @@ def _read_text(path: Path) -> str:
 
 def files(path: Path) -> list[Path]:
     """Return the files of an entry of `manifests`: the file itself, or the YAML and JSON files of a directory."""
-    if not path.is_dir():
+    if not file_status.is_dir(path):
         return [path]
-    return sorted(file for file in path.iterdir() if file.suffix in (".yaml", ".yml", ".json") and file.is_file())
+    return sorted(
+        file for file in path.iterdir() if file.suffix in (".yaml", ".yml", ".json") and file_status.is_file(file)
+    )
 
 
 def _expand_lists(document: Any) -> Iterator[Any]:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kubefort.firewall.rules import HOST, RuleSet
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 from kubefort.system.paths import RUN
 from kubefort.system.process import run
 
@@ -70,7 +70,7 @@ def _under(root: Path, path: Path) -> Path:
 
 
 def running(root: Path) -> bool:
-    return _under(root, INVOCATION).is_symlink()
+    return file_status.is_symlink(_under(root, INVOCATION))
 
 
 def policies(rules: RuleSet) -> dict[str, str]:
@@ -135,7 +135,7 @@ def _outdated_files(rules: RuleSet, root: Path) -> dict[Path, str]:
 
     A stopped firewalld gets the files too, so that it starts with them.
     """
-    is_installed = _under(root, POLICIES).is_dir() or running(root)
+    is_installed = file_status.is_dir(_under(root, POLICIES)) or running(root)
     if not is_installed:
         return {}
     our_zone = ZONES / f"{rules.name}-net.xml"
@@ -151,7 +151,7 @@ def _read(path: Path) -> str:
 
 def difference(rules: RuleSet, root: Path) -> tuple[str, ...]:
     lines = [f"firewalld: {path} is missing or outdated" for path in _outdated_files(rules, root)]
-    if not lines and _under(root, PENDING).exists():
+    if not lines and file_status.exists(_under(root, PENDING)):
         lines.append("firewalld: has not loaded the changed policies yet")
     return tuple(lines)
 
@@ -160,7 +160,7 @@ async def apply(rules: RuleSet, root: Path) -> None:
     """Update the policy files, and reload firewalld if they changed in this call or in an interrupted one."""
     pending = _under(root, PENDING)
     for name, content in _outdated_files(rules, root).items():
-        if not pending.exists():
+        if not file_status.exists(pending):
             files.write(pending, "", 0o600)
         path = _under(root, name)
         files.remove(path.with_name(f"{path.name}.old"))  # firewall-cmd --runtime-to-permanent leaves such a copy
@@ -168,7 +168,7 @@ async def apply(rules: RuleSet, root: Path) -> None:
             files.write(path, content)
         else:
             files.remove(path)
-    if pending.exists() and running(root):
+    if file_status.exists(pending) and running(root):
         await _reload_keeping_runtime_settings(pending)
     files.remove(pending)
 

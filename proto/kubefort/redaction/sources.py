@@ -19,7 +19,7 @@ import msgspec
 from kubefort.redaction import patterns
 from kubefort.redaction.known import is_words
 from kubefort.redaction.settings import HARMLESS, SECRET_KEYS
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 
 MAX_FILE_BYTES = 4 << 20
 
@@ -90,7 +90,7 @@ def stored(root: Path, query: str) -> list[Any]:
     """Return the JSON documents that a query selects from the coordinator's database, if this host has one."""
     documents = []
     for path in (_below(root, paths.DATABASE), _below(root, paths.REPLICA)):
-        if not path.is_file():
+        if not file_status.is_file(path):
             continue
         with (
             contextlib.suppress(sqlite3.Error, msgspec.DecodeError, UnicodeDecodeError),
@@ -135,7 +135,7 @@ def _in_files(directory: Path, globs: Iterable[str]) -> Iterator[bytes]:
     """Yield the secrets in the files that match the globs, other than certificates and public keys."""
     for glob in globs:
         for path in directory.glob(glob):
-            if path.suffix in (".crt", ".pub") or not path.is_file():
+            if path.suffix in (".crt", ".pub") or not file_status.is_file(path):
                 continue
             try:
                 with path.open("rb") as file:

@@ -12,6 +12,8 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+from kubefort.system import file_status
+
 SELINUX = "security.selinux"
 SYNC_BYTES = 4 << 20
 """Large files are synced in steps of this size. etcd's own syncs wait behind ours if the disk is the same, and a leader
@@ -69,7 +71,7 @@ def sync_directory(directory: Path) -> None:
 
 def make_directory(directory: Path, mode: int = 0o755) -> None:
     """Create `directory` and its missing parents durably. An existing directory keeps its mode."""
-    if directory.is_dir():
+    if file_status.is_dir(directory):
         return
     if directory.parent != directory:
         make_directory(directory.parent)
@@ -146,11 +148,11 @@ def write_twice(path: Path, content: bytes, mode: int) -> None:
 def repair_from_copy(path: Path) -> bool:
     """Restore a torn file from its copy, and return whether that was done. Otherwise make the copy match the file."""
     copy = copy_of(path)
-    if not path.exists():
+    if not file_status.exists(path):
         remove(copy)
         return False
     content = path.read_bytes()
-    copy_content = copy.read_bytes() if copy.exists() else b""
+    copy_content = copy.read_bytes() if file_status.exists(copy) else b""
     if not is_torn(content):
         if copy_content != content:
             write(copy, content, 0o600)
@@ -222,7 +224,7 @@ def move(path: Path, target: Path) -> None:
 
 def visible(directory: Path) -> list[str]:
     """Return the sorted names in a directory, without dot files and lost+found, which the kubelet and etcd ignore."""
-    if not directory.is_dir():
+    if not file_status.is_dir(directory):
         return []
     names = [path.name for path in directory.iterdir()]
     return sorted(name for name in names if not name.startswith(".") and name != "lost+found")

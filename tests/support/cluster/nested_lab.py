@@ -6,14 +6,13 @@ from pathlib import Path
 import bcrypt
 import yaml
 
-import conda
-import interpreter
 from tests.lab import Host, debian, image
 from tests.lab.shell import run
+from tests.support import portable_python
 from tests.support.paths import REPOSITORY
 
 CHECKOUT = "/root/kubefort"
-PYTHON = f"/opt/python/bin/python{interpreter.PYTHON}"
+PYTHON = f"/opt/python/{portable_python.EXECUTABLE}"
 VARIABLES = {"PYTHONPATH": CHECKOUT, "KUBEFORT_LAB_MIRROR": debian.MIRROR}
 """The environment of the lab's commands in the virtual machine."""
 
@@ -30,10 +29,8 @@ def copy_lab(vm: Host, scratch: Path) -> None:
 
 def copy_python(host: Host, prefix: Path) -> None:
     """Install PYTHON with the libraries that the lab imports, because Debian's Python is too old for our code."""
-    downloads = interpreter.cache() / "downloads"
-    for pin in conda.pinned("x86_64"):
-        conda.unpack(pin, conda.download(pin, downloads), prefix)
-    site_packages = prefix / f"lib/python{interpreter.PYTHON}/site-packages"
+    portable_python.unpack(prefix)
+    site_packages = prefix / portable_python.SITE_PACKAGES
     for library in (bcrypt, yaml):
         shutil.copytree(library.__path__[0], site_packages / library.__name__)
     host.put(prefix, "/opt/python")

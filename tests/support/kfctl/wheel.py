@@ -5,6 +5,7 @@ from pathlib import Path
 
 from tests.lab import proxy
 from tests.lab.shell import run
+from tests.support import portable_python
 from tests.support.paths import REPOSITORY
 
 
@@ -18,9 +19,10 @@ def install_wheel(wheel: Path, environment: Path) -> Path:
     """Create a virtual environment with only the wheel and its dependencies, and return the path of its kfctl.
 
     The dependencies have the versions that the packages ship. Other users can run the result if they can read the
-    parents of `environment`.
+    parent of `environment`, which also gets a Python.
     """
-    run(sys.executable, "-m", "venv", "--without-pip", environment, timeout=120)
+    python = portable_python.unpack(environment.with_name("python"))
+    run(python, "-m", "venv", "--without-pip", environment, timeout=120)
     pip = (sys.executable, "-m", "pip", "--python", environment / "bin/python", "--disable-pip-version-check")
     pins = REPOSITORY / "packaging/requirements.txt"
     options = ("--quiet", "--no-compile", "--only-binary=:all:", "--constraint", pins)

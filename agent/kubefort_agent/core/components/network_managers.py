@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.model.network import tunnel
+from kubefort.system import file_status
 from kubefort.system.process import run
 
 from kubefort_agent.core.resources.base import Resource
@@ -53,7 +54,7 @@ class ServiceFile(File):
         return (self.path, self._running_link)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        if not host.path(self._running_link).is_symlink():
+        if not file_status.is_symlink(host.path(self._running_link)):
             return ()
         return await super().diff(host)
 

@@ -12,7 +12,7 @@ from kubefort.kubeadm.flags import loopback
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model.document import Document, decode
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.system import files, log, paths
+from kubefort.system import file_status, files, log, paths
 
 from kubefort_agent.core.link import kubelet_api
 from kubefort_agent.system import Host, facts
@@ -51,7 +51,11 @@ def configured(host: Host, spec: NodeSpec | None) -> tuple[str, ...]:
     except InvalidInput as error:  # the agent still tries the control-plane hosts
         _log.error("cannot read the coordinator's address; run `kfctl address reconnect ADDRESS`", error=error.message)
         addresses = ()
-    if spec is not None and host.path(paths.COORDINATOR).exists() and spec.node.address not in facts.addresses():
+    if (
+        spec is not None
+        and file_status.exists(host.path(paths.COORDINATOR))
+        and spec.node.address not in facts.addresses()
+    ):
         return (host_port(loopback(spec.node.address), paths.FLEET_PORT), *addresses)
     return addresses
 

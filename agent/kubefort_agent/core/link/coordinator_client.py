@@ -10,7 +10,7 @@ from weakref import WeakValueDictionary
 
 from kubefort.errors import KubefortError, TimedOut, Unavailable
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import files, log, shutdown
+from kubefort.system import file_status, files, log, shutdown
 from kubefort.system.files import sha256
 from kubefort.system.retry import within
 from kubefort.v1 import fleet_pb2
@@ -146,10 +146,10 @@ class CoordinatorClient(CoordinatorSource):
         target = self._directory / artifact.sha256
         lock = self._download_locks.setdefault(artifact.sha256, asyncio.Lock())
         async with lock:
-            if target.exists() and await asyncio.to_thread(sha256, target) != artifact.sha256:
+            if file_status.exists(target) and await asyncio.to_thread(sha256, target) != artifact.sha256:
                 _log.warning("stored artifact is corrupt, downloading it again", artifact=artifact.name)
                 files.remove(target)
-            if not target.exists():
+            if not file_status.exists(target):
                 await self._retry_after_reconnect(lambda: self._download(artifact, target))
         return target
 

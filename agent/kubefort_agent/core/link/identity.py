@@ -15,7 +15,7 @@ from typing import Any
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
 from kubefort.pki.identity import AGENTS, PENDING, Identity, new_csr, new_key
-from kubefort.system import files, log, paths
+from kubefort.system import file_status, files, log, paths
 from kubefort.system.retry import backoff
 from kubefort.v1.fleet_pb2 import Trust
 lazy from kubefort.pki.ca import CertificateAuthority, issued_names
@@ -94,7 +94,7 @@ class IdentityWatcher(HostWatcher):
         directory = self._host.path(paths.IDENTITY)
         client = self._host.source
         assert isinstance(client, CoordinatorClient)
-        if (directory / PENDING).exists():
+        if file_status.exists(directory / PENDING):
             await client.on_stream_loop(_finish_interrupted_change(directory))
         is_connected = client.is_connected
         self.interval_s = IdentityWatcher.interval_s if is_connected else DISCONNECTED_INTERVAL_S
@@ -106,7 +106,7 @@ class IdentityWatcher(HostWatcher):
 
 
 def _is_renewal_due(directory: Path) -> bool:
-    return (directory / STOPGAP_MARK).exists() or lifetime_remaining(directory / "tls.crt") < RENEW_BELOW
+    return file_status.exists(directory / STOPGAP_MARK) or lifetime_remaining(directory / "tls.crt") < RENEW_BELOW
 
 
 def _has_expired(certificate: Path) -> bool:

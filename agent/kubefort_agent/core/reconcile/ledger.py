@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 from kubefort.errors import InvalidInput
 from kubefort.model.document import decode, encode
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import UndoStep
@@ -43,7 +43,7 @@ class Ledger:
     def __init__(self, path: Path, feature_steps: Sequence[type[UndoStep]] = ()) -> None:
         self._path = path
         self._entries: dict[str, LedgerEntry] = {}
-        if path.exists():
+        if file_status.exists(path):
             self._entries = {entry.key: entry for entry in _read_entries(path, feature_steps)}
 
     def __contains__(self, key: str) -> bool:

@@ -10,7 +10,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.model.document import decode, encode
 from kubefort.model.hosts.spec import Artifact, NodeSpec
 from kubefort.model.releases.artifact_rules import PACKAGE_VERSION, name_problem, problem
-from kubefort.system import files, log, paths
+from kubefort.system import file_status, files, log, paths
 
 from kubefort_agent.system.host_paths import HostPaths
 
@@ -63,7 +63,7 @@ class SpecFile:
             self._reached = _ReachedAnswer(spec, was_reached=True)
 
     def forget_reached(self) -> None:
-        if self._reached_file.exists():
+        if file_status.exists(self._reached_file):
             files.remove(self._reached_file)
         self._reached = None
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.files import sha256
 from kubefort.system.paths import ARTIFACTS
 
@@ -76,7 +76,7 @@ class Binary(Resource):
             return False
 
     async def _check(self, local: Path) -> tuple[str, ...]:
-        if not local.exists():
+        if not file_status.exists(local):
             return (f"{self.path}: is missing",)
         digest = await asyncio.to_thread(sha256, local)
         if digest != self.artifact.sha256:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import ARTIFACTS
 
 from kubefort_agent.core.resources import containerd_data
@@ -54,7 +54,7 @@ class ContainerdUnit(Unit):
         state = await host.systemd.show(self.name)
         unit_file = host.path(self.path)
         original: RestoreFile | RestoreLink
-        if unit_file.is_symlink():
+        if file_status.is_symlink(unit_file):
             original = RestoreLink(str(self.path), os.readlink(unit_file))
         else:
             original = restore_step(host, self.path)
@@ -99,7 +99,7 @@ class CniPlugin(Resource):
         if not os.path.lexists(plugin):
             return (f"{self.path}: is missing",)
         written_digests = self._written_digests(host)
-        if not written_digests or plugin.is_symlink():
+        if not written_digests or file_status.is_symlink(plugin):
             return ()
         digest = await asyncio.to_thread(files.sha256, plugin)
         if digest not in written_digests:
@@ -120,10 +120,12 @@ class CniPlugin(Resource):
     def _written_digests(self, host: Host) -> list[str]:
         """Return the SHA-256 of each version of the plugin that the agent has written."""
         record = host.path(self.record)
-        return record.read_text().split() if record.exists() else []
+        return record.read_text().split() if file_status.exists(record) else []
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        missing_directories = tuple(str(parent) for parent in self.path.parents if not host.path(parent).exists())
+        missing_directories = tuple(
+            str(parent) for parent in self.path.parents if not file_status.exists(host.path(parent))
+        )
         return (
             RemoveCniPlugin(str(self.path), str(self.record)),
             RestoreFile(str(self.record), created=(str(CNI_RECORDS), *missing_directories)),
@@ -141,7 +143,7 @@ class CachedArtifact(Resource):
         return f"download {self.artifact.name} {self.artifact.sha256[:12]}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return () if host.path(ARTIFACTS / self.artifact.sha256).exists() else (f"{self.key}: is missing",)
+        return () if file_status.exists(host.path(ARTIFACTS / self.artifact.sha256)) else (f"{self.key}: is missing",)
 
     async def apply(self, host: Host) -> None:
         await host.source.artifact(self.artifact)

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import ClassVar
 
 from kubefort.kubeadm.certificates import CA_FILES, Certificate
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import restore_step
@@ -72,7 +72,7 @@ class CertificateFiles(Resource):
         lines = []
         for path, allowed_mode in ((self.path, 0o644), (self.key_path, 0o600)):
             file = host.resolve(path)
-            if not file.exists():
+            if not file_status.exists(file):
                 continue
             mode = stat.S_IMODE(file.stat().st_mode)
             extra_permissions = mode & ~allowed_mode

@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from kubefort.errors import KubefortError
+from kubefort.system import file_status
 from kubefort.system.paths import ARTIFACTS, ETCD_DATA, KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
@@ -69,7 +70,7 @@ def _is_used(host: Host, directory: str) -> bool:
     if directory != str(ETCD_DATA):
         return _has_files(path)
     entries = [host.path(ETCD_DATA / name) for name in old_etcd_data.in_use(path)]
-    return any(entry.is_file() or _has_files(entry) for entry in entries)
+    return any(file_status.is_file(entry) or _has_files(entry) for entry in entries)
 
 
 def _has_files(directory: Path) -> bool:
@@ -96,7 +97,7 @@ async def stop(host: Host) -> None:
 def prune_artifacts(host: Host, digests: set[str]) -> None:
     """Remove the cached artifacts, including partial downloads, whose SHA-256 is not in `digests`."""
     directory = host.path(ARTIFACTS)
-    if not directory.is_dir():
+    if not file_status.is_dir(directory):
         return
     for file in directory.iterdir():
         if file.name.removesuffix(".part") not in digests:
@@ -118,7 +119,7 @@ async def _stop_pod_slices(host: Host) -> None:
 
     Stopping the top slice stops those below it and would kill their processes, so it stays while its cgroup is in use.
     """
-    if not host.path(f"/sys/fs/cgroup/{POD_SLICE}").exists():
+    if not file_status.exists(host.path(f"/sys/fs/cgroup/{POD_SLICE}")):
         await host.systemd.stop(POD_SLICE)
 
 
@@ -158,7 +159,9 @@ async def _remove_directories(host: Host, directories: tuple[str, ...]) -> None:
         if directory in SHARED and _has_files(path):
             _move_contents_aside(path)
         # containerd exits if the directory of the CNI configurations disappears.
-        keep_directory = path.is_dir() and (directory == CNI_CONFIGURATIONS or path.is_mount() or path.is_symlink())
+        keep_directory = file_status.is_dir(path) and (
+            directory == CNI_CONFIGURATIONS or path.is_mount() or file_status.is_symlink(path)
+        )
         targets = list(path.iterdir()) if keep_directory else [path]
         # Use a process: a pod's volume can be too large for the event loop, and too deep for shutil.
         await run("/bin/rm", "-rf", "--", *map(str, targets), timeout=3600)
@@ -167,7 +170,7 @@ async def _remove_directories(host: Host, directories: tuple[str, ...]) -> None:
 async def _remove_pod_network(host: Host) -> None:
     """Remove the network devices and the packet filter rules of Kubefort, kubelet and kube-proxy."""
     for device in DEVICES:
-        if host.path(f"/sys/class/net/{device}").exists():
+        if file_status.exists(host.path(f"/sys/class/net/{device}")):
             await host.routes.remove_link(device)
     await tunnel.remove()
     await firewall.remove_kubernetes()

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, Unavailable
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources import containerd_plan
 from kubefort_agent.core.resources.base import Resource
@@ -57,7 +57,9 @@ class ContainerdConfig(Resource):
                 f"containerd's socket or registry directory has changed (now {socket} and {certs_directory})",
                 "the agent applies the change automatically",
             )
-        if not plan.changed and host.path(RESTART_DUE).exists():  # the files are right, but the restart is still due
+        if not plan.changed and file_status.exists(
+            host.path(RESTART_DUE)
+        ):  # the files are right, but the restart is still due
             return (f"{UNIT}: was started with an older configuration",)
         lines = list(plan.differences)
         lines += [f"{path}: other users can access it" for path in plan.edits.exposed()]
@@ -76,7 +78,7 @@ class ContainerdConfig(Resource):
         for path in exposed_paths:
             file = local(host.root, path)
             file.chmod(file.stat().st_mode & 0o700)
-        only_modes_differed = exposed_paths and not plan.changed and not host.path(RESTART_DUE).exists()
+        only_modes_differed = exposed_paths and not plan.changed and not file_status.exists(host.path(RESTART_DUE))
         if only_modes_differed:
             return
         await containerd_plan.validate(plan)

@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.process import run
 
 from kubefort_agent.system import mounts, processes
@@ -32,7 +32,7 @@ def unused(host: Host) -> tuple[str, ...]:
 
 def absent(host: Host) -> tuple[str, ...]:
     """Return the directories that do not exist yet, each before its parent."""
-    return tuple(directory for directory in (*DATA, *SIDE_DIRECTORIES) if not host.path(directory).exists())
+    return tuple(directory for directory in (*DATA, *SIDE_DIRECTORIES) if not file_status.exists(host.path(directory)))
 
 
 async def mark_namespaces(host: Host) -> None:
@@ -87,13 +87,13 @@ async def _unmount_below(host: Host, directories: tuple[str, ...]) -> None:
 
 async def _delete_contents(directory: Path) -> None:
     for entry in _entries(directory):
-        if entry.is_dir() and not entry.is_symlink():
+        if file_status.is_dir(entry) and not file_status.is_symlink(entry):
             await asyncio.to_thread(shutil.rmtree, entry)  # images can take longer to delete than the watchdog allows
         else:
             entry.unlink()
 
 
 def _entries(directory: Path) -> list[Path]:
-    if not directory.is_dir():
+    if not file_status.is_dir(directory):
         return []
     return [entry for entry in directory.iterdir() if entry.name != "lost+found"]

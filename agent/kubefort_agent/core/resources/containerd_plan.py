@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kubefort.errors import InvalidInput
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.process import run
 
 from kubefort_agent.core.resources.containerd_merge import (
@@ -66,7 +66,7 @@ class ContainerdPlan:
 
 def distribution_plugins(root: Path) -> list[str]:
     """Return the PLUGIN_DIRECTORIES that exist on the host."""
-    return [directory for directory in PLUGIN_DIRECTORIES if local(root, directory).is_dir()]
+    return [directory for directory in PLUGIN_DIRECTORIES if file_status.is_dir(local(root, directory))]
 
 
 def owners_config(root: Path, documents: Sequence[ContainerdConfigFile], release: Release) -> LoadedContainerdConfig:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.releases.bundle import SIGNATURE
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import COORDINATOR, REPLICA
 
 from kubefort_agent.core.resources.base import Resource
@@ -24,13 +24,13 @@ def keep_replica(host: Host, term: int) -> Path | None:
     """
     source = host.path(COORDINATOR)
     target = REPLACED / f"coordinator-{term}"
-    if not host.path(REPLICA).exists():
+    if not file_status.exists(host.path(REPLICA)):
         return None
     files.make_directory(host.path(target), 0o700)
     # SQLite's WAL is copied after the database, so that it has every page of a checkpoint that runs meanwhile.
     for pattern in (REPLICA.name, f"{REPLICA.name}-wal", "pki/**/*", "secrets/**/*", "s3-credentials"):
         for path in source.glob(pattern):
-            if path.is_file():
+            if file_status.is_file(path):
                 files.write(host.path(target) / path.relative_to(source), path.read_bytes(), 0o600)
     return target
 

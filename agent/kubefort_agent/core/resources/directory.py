@@ -4,7 +4,7 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.undo import Undo
@@ -29,7 +29,7 @@ class Directory(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         local = host.path(self.path)
-        if not local.is_dir():
+        if not file_status.is_dir(local):
             return (f"{self.path}: is missing",)
         mode = stat.S_IMODE(local.stat().st_mode)
         if mode != self.mode:
@@ -42,4 +42,4 @@ class Directory(Resource):
         local.chmod(self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return () if host.path(self.path).is_dir() else (RemoveDirectory(str(self.path)),)
+        return () if file_status.is_dir(host.path(self.path)) else (RemoveDirectory(str(self.path)),)

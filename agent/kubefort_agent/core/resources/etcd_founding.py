@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kubefort.disks import etcd_has_data
 from kubefort.errors import TimedOut
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import ETCD_DATA
 from kubefort.system.process import run
 
@@ -55,7 +55,7 @@ class EtcdFounding(Resource):
         data_directory = host.path(ETCD_DATA)
         scratch = data_directory / old_etcd_data.SCRATCH
         if not etcd_has_data(host.root):
-            if scratch.exists():  # an earlier attempt was interrupted
+            if file_status.exists(scratch):  # an earlier attempt was interrupted
                 await host.containerd.remove_container(CONTAINER)
                 await asyncio.to_thread(shutil.rmtree, scratch)
             files.make_directory(scratch, 0o700)
@@ -74,7 +74,7 @@ class EtcdFounding(Resource):
         command = ("etcd", f"--data-dir={directory}", *listen_flags, *self.flags)
         deadline = time.monotonic() + TIMEOUT_S
         async with host.containerd.running(CONTAINER, self.image, command, directory, 2 * TIMEOUT_S) as etcd_task:
-            while not (member / "wal" / FIRST).exists() or is_uncommitted(member):
+            while not file_status.exists(member / "wal" / FIRST) or is_uncommitted(member):
                 await asyncio.wait([etcd_task], timeout=_POLL_INTERVAL_S)
                 if etcd_task.done():
                     etcd_task.result()  # raises the error with which etcd failed, if any

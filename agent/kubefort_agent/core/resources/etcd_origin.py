@@ -9,7 +9,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.model.hosts.spec import EtcdRestore
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.etcdutl import BUMP, restore
 from kubefort.system.paths import ETCD_DATA
 
@@ -68,7 +68,7 @@ class EtcdOrigin(Resource):
         id_in_wal = member_id(host.path(MEMBER))
         if id_in_wal is None:
             # Without a readable WAL, the data counts as current if the earlier data was already renamed.
-            return host.path(MEMBER).exists() and host.path(self.aside).exists()
+            return file_status.exists(host.path(MEMBER)) and file_status.exists(host.path(self.aside))
         # For a member that joined, the token is its ID.
         if f"{id_in_wal:x}" == self.token:
             return True
@@ -90,7 +90,7 @@ class EtcdOrigin(Resource):
         member = host.path(MEMBER)
         aside = host.path(self.aside)
         # An interrupted attempt may have renamed the earlier data already.
-        earlier_data = aside if aside.exists() else member
+        earlier_data = aside if file_status.exists(aside) else member
         restored = await self._restore_to_scratch(host, earlier_data)
         old_etcd_data.set_aside(host.path(ETCD_DATA), aside.name)
         if restored is not None:
@@ -119,7 +119,7 @@ class EtcdOrigin(Resource):
         """Return the file to restore from: the downloaded snapshot, or else the database of the earlier data."""
         if self.restore is not None and self.restore.snapshot is not None:
             return await host.source.artifact(self.restore.snapshot)
-        if not (earlier_data / "snap/db").exists():
+        if not file_status.exists(earlier_data / "snap/db"):
             raise KubefortError(
                 f"cannot restore the cluster from {self.name}: it has no etcd data",
                 "restore from a snapshot instead; run `kfctl etcd snapshot list` to find one",

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.redaction.config_lines import redact
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.starts import forget_start
@@ -39,7 +39,7 @@ class File(Resource):
     async def diff(self, host: Host) -> tuple[str, ...]:
         """Hide the content if the old or new file is private, to keep registry passwords out of logs and events."""
         actual = host.path(self.path)
-        private = _is_private(self.mode) or (actual.exists() and _is_private(actual.stat().st_mode))
+        private = _is_private(self.mode) or (file_status.exists(actual) and _is_private(actual.stat().st_mode))
         return difference(actual, self.path, self.content, self.mode, secret=private)
 
     async def apply(self, host: Host) -> None:
@@ -114,12 +114,12 @@ def restore_step(host: Host, path: Path) -> RestoreFile:
     If there is no file now, the step removes the file and the directories that are created for it.
     """
     file = host.path(path)
-    link_target = str(file.readlink()) if file.is_symlink() else ""
+    link_target = str(file.readlink()) if file_status.is_symlink(file) else ""
     try:
         status = file.stat()
         content = file.read_bytes()
     except OSError:
-        missing_directories = tuple(str(parent) for parent in path.parents if not host.path(parent).exists())
+        missing_directories = tuple(str(parent) for parent in path.parents if not file_status.exists(host.path(parent)))
         return RestoreFile(str(path), created=missing_directories, link=link_target)
     owner = (status.st_uid, status.st_gid)
     is_owned_by_agent = owner == (os.geteuid(), os.getegid())

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from kubefort.config import bgp
 from kubefort.errors import InvalidInput
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference, restore_step
@@ -101,7 +101,7 @@ class RegistryLogin(Resource):
         return (self.path,)
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        if not host.path(CACHE_DIRECTORY / self.login.secret).exists():
+        if not file_status.exists(host.path(CACHE_DIRECTORY / self.login.secret)):
             return (f"{self.path}: the password for {self.registry} has not been fetched yet",)
         if read_logins(host, self.path)["auths"].get(self.registry) != self._entry(host):
             return (f"{self.path}: the credentials for {self.registry} are missing or different",)

@@ -6,7 +6,7 @@ from pathlib import Path
 import yaml
 from kubefort.config import kubectl, kubectl_yaml
 from kubefort.errors import MALFORMED, KubefortError
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import KUBERNETES
 
 from kubefort_agent.core.resources.base import Resource
@@ -35,7 +35,7 @@ class KubectlConfig(Resource):
         return await host.cached_check(self.key, token, lambda: self._check(host))
 
     async def _check(self, host: Host) -> tuple[str, ...]:
-        if not host.path(COPY).exists() or _update_marker(host).exists():
+        if not file_status.exists(host.path(COPY)) or file_status.exists(_update_marker(host)):
             return (f"{COPY}: is missing",)
         return () if host.path(COPY).read_text() == self._content(host) else (f"{COPY}: differs from {ADMIN}",)
 

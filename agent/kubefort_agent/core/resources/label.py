@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.model.settings.named_addons import LOCAL_PATH_DIRECTORY
-from kubefort.system import files, process
+from kubefort.system import file_status, files, process
 from kubefort.system.paths import KUBELET, KUBERNETES
 
 from kubefort_agent.core.resources.base import Resource
@@ -30,7 +30,7 @@ class LabelledDirectory(Directory):
     """A directory that must exist, so that it gets its label before it has files. An existing one keeps its mode."""
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return () if host.path(self.path).is_dir() else await super().diff(host)
+        return () if file_status.is_dir(host.path(self.path)) else await super().diff(host)
 
 
 @dataclass(frozen=True)
@@ -47,20 +47,20 @@ class VolumeDirectory(LabelledDirectory):
     async def diff(self, host: Host) -> tuple[str, ...]:
         if self._needs_label(host):
             return (f"{self.path}: SELinux label is {_label_of(host.path(self.path))}, expected {VOLUME_LABEL}",)
-        if host.path(self.path).is_symlink():
+        if file_status.is_symlink(host.path(self.path)):
             return ()
         return await super().diff(host)
 
     async def apply(self, host: Host) -> None:
         directory = host.path(self.path)
-        if not directory.is_dir():
+        if not file_status.is_dir(directory):
             await super().apply(host)
         if self._needs_label(host):
             os.setxattr(directory, files.SELINUX, VOLUME_LABEL.encode() + b"\0", follow_symlinks=False)
 
     def _needs_label(self, host: Host) -> bool:
         directory = host.path(self.path)
-        if directory.is_symlink() or not directory.is_dir():
+        if file_status.is_symlink(directory) or not file_status.is_dir(directory):
             return False
         return _type_of(_label_of(directory)) in _DEFAULT_TYPES and not _policy_rejects(host, VOLUME_LABEL)
 
@@ -83,14 +83,14 @@ class Label(Resource):
         return f"SELinux label of {self.path}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        if not host.path(self.path).exists():
+        if not file_status.exists(host.path(self.path)):
             return (f"{self.path}: is missing",)
         label = _label_of(host.path(self.path))
         return await host.cached_check(self.key, label, lambda: self._check(host, label))
 
     async def _check(self, host: Host, label: str) -> tuple[str, ...]:
         """Compare the current label with the policy's. Only the type counts: user and role do not limit access."""
-        if host.path(self.path).is_dir() and _type_of(label) in _customizable_types(host):
+        if file_status.is_dir(host.path(self.path)) and _type_of(label) in _customizable_types(host):
             return ()
         wanted = await self._policy_label(host)
         if not wanted or _type_of(label) == _type_of(wanted):
@@ -103,7 +103,7 @@ class Label(Resource):
 
     async def _policy_label(self, host: Host) -> str | None:
         """Return the label that the policy assigns to the path `like`, or None if it assigns none."""
-        kind = "dir" if host.path(self.path).is_dir() else "file"
+        kind = "dir" if file_status.is_dir(host.path(self.path)) else "file"
         try:
             output = await process.run("matchpathcon", "-n", "-m", kind, str(self.like))
         except process.CommandFailed as error:

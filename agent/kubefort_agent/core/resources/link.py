@@ -4,7 +4,7 @@ import os
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.undo import Undo
@@ -31,24 +31,26 @@ class Symlink(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         local = host.path(self.path)
-        if local.is_symlink():
+        if file_status.is_symlink(local):
             actual_target = os.readlink(local)
             if actual_target == self.target:
                 return ()
             return (f"{self.path}: points to {actual_target}, expected {self.target}",)
-        if local.exists():
+        if file_status.exists(local):
             return (f"{self.path}: is a file, expected a link to {self.target}",)
         return (f"{self.path}: is missing",)
 
     async def apply(self, host: Host) -> None:
         local = host.path(self.path)
         aside = local.with_name(local.name + ASIDE)
-        if local.exists() and not local.is_symlink() and not aside.exists():  # never overwrite the original backup
+        if (
+            file_status.exists(local) and not file_status.is_symlink(local) and not file_status.exists(aside)
+        ):  # never overwrite the original backup
             local.rename(aside)
         files.link(local, self.target)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         local = host.path(self.path)
-        if local.is_symlink():
+        if file_status.is_symlink(local):
             return (RestoreLink(str(self.path), os.readlink(local)),)
         return (RestoreLink(str(self.path), aside=f"{self.path}{ASIDE}"),)

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 LIMIT = 3
 """With this many old copies on a host, the coordinator no longer rebuilds the host's member automatically."""
@@ -42,7 +42,7 @@ def set_aside(data_directory: Path, name: str) -> None:
 
 def retire(data_directory: Path) -> None:
     """Rename the data of a member that has left its cluster. Safe to repeat."""
-    if data_directory.is_dir():
+    if file_status.is_dir(data_directory):
         set_aside(data_directory, time.strftime(f"{RESET}%Y%m%dT%H%M%SZ", time.gmtime()))
         files.remove(data_directory / MARKER)
 

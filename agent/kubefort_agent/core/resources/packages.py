@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.undo import Undo
@@ -35,7 +35,9 @@ class StagedPackages(Resource):
         return f"packages in {self.directory}"
 
     def _missing(self, host: Host) -> list[Artifact]:
-        return [package for package in self.packages if not host.path(self.directory / package.name).exists()]
+        return [
+            package for package in self.packages if not file_status.exists(host.path(self.directory / package.name))
+        ]
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return tuple(f"{self.directory / package.name}: is missing" for package in self._missing(host))
@@ -63,7 +65,7 @@ class SelfUpgradeResult(Resource):
 
     def _read_status_and_reason(self, host: Host) -> tuple[str, str]:
         state_file = host.path(self.state)
-        text = state_file.read_text() if state_file.exists() else ""
+        text = state_file.read_text() if file_status.exists(state_file) else ""
         status, _, reason = text.strip().partition(" ")
         return status, reason
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.certificates import CA_FILES, Certificate
 from kubefort.model.document import decode, encode
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
 from kubefort_agent.system import Host
@@ -62,9 +62,9 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
         certificate = (await host.source.sign(wanted.name, csr)).encode()
     except Unavailable as error:
         ca_key_file = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
-        can_sign_locally = ca_key_file.exists()
+        can_sign_locally = file_status.exists(ca_key_file)
         if not can_sign_locally or await _can_wait_for_coordinator(host, cached_pem, ca, wanted):
-            if not pending_csr_file.exists():
+            if not file_status.exists(pending_csr_file):
                 _write_to_cache(host, pending_csr_file, encode((key, csr)))
             raise
         _log.warning("signed a certificate locally", certificate=wanted.name, reason=error.message)
@@ -85,9 +85,9 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
 
 async def _load_or_create_csr(host: Host, pending_file: Path, wanted: Certificate, algorithm: str) -> tuple[bytes, str]:
     """Return a key and its CSR: those that an earlier attempt saved in `pending_file`, or else new ones."""
-    if pending_file.exists() and files.is_torn(pending_file.read_bytes()):
+    if file_status.exists(pending_file) and files.is_torn(pending_file.read_bytes()):
         files.remove(pending_file)
-    if pending_file.exists():
+    if file_status.exists(pending_file):
         return decode(pending_file.read_bytes(), tuple[bytes, str], str(pending_file))
     return await host.pki.key_and_request(wanted, algorithm)
 

@@ -3,7 +3,7 @@
 import os
 from dataclasses import dataclass
 
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.containerd_merge import CNI_PLUGINS, plugin_directories
@@ -45,7 +45,9 @@ class PluginLinks(Resource):
         # The preferred directory comes last, so that its plugins replace those of the same name.
         for directory in reversed(await self._source_directories(host)):
             for plugin in sorted(local(host.root, directory).glob("[!.]*")):
-                if plugin.is_file() and not local(host.root, f"{CNI_PLUGINS}/{plugin.name}").exists():
+                if file_status.is_file(plugin) and not file_status.exists(
+                    local(host.root, f"{CNI_PLUGINS}/{plugin.name}")
+                ):
                     links[plugin.name] = f"{directory}/{plugin.name}"
         return links
 
@@ -54,7 +56,11 @@ class PluginLinks(Resource):
             files.link(host.path(CNI_PLUGINS) / name, target)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        existing_links = sorted(entry.name for entry in host.path(CNI_PLUGINS).glob("*") if entry.is_symlink())
+        existing_links = sorted(
+            entry.name for entry in host.path(CNI_PLUGINS).glob("*") if file_status.is_symlink(entry)
+        )
         directories = (CNI_PLUGINS, os.path.dirname(CNI_PLUGINS))
-        missing_directories = tuple(directory for directory in directories if not host.path(directory).exists())
+        missing_directories = tuple(
+            directory for directory in directories if not file_status.exists(host.path(directory))
+        )
         return (RemoveLinks(CNI_PLUGINS, kept=tuple(existing_links), created=missing_directories),)

@@ -12,6 +12,7 @@ from typing import ClassVar
 from kubefort.errors import KubefortError
 from kubefort.model.hosts import connectivity
 from kubefort.model.network.routes import pack_network
+from kubefort.system import file_status
 from kubefort.system.process import run
 from pyroute2 import AsyncIPRoute, NetlinkError
 
@@ -133,7 +134,7 @@ def _detached_pods(host: Host, pods: Sequence[Attachment]) -> Iterator[Attachmen
     for pod in pods:
         device = host.path("/sys/class/net") / veth_name(pod)
         master_link = device / "master"
-        is_on_bridge = master_link.is_symlink() and master_link.readlink().name == BRIDGE
+        is_on_bridge = file_status.is_symlink(master_link) and master_link.readlink().name == BRIDGE
         try:
             flags = int((device / "flags").read_text(), 16)
         except OSError:  # the pod has ended

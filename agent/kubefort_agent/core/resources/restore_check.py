@@ -8,7 +8,7 @@ from pathlib import Path
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import etcdutl, files
+from kubefort.system import etcdutl, file_status, files
 from kubefort.system.paths import ARTIFACTS, ETCD_DATA, STATE
 
 from kubefort_agent.core.resources import old_etcd_data
@@ -65,7 +65,7 @@ class RestoreVerification(Resource):
             source = await host.source.artifact(self.artifact)
         else:
             source = host.path(MEMBER / "snap/db")
-        if not source.exists():
+        if not file_status.exists(source):
             raise KubefortError(f"the host has no etcd data: {MEMBER}/snap/db does not exist")
         tool = host.path(self.tool)
         scratch = host.path(SCRATCH)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import Unavailable
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference, restore_step
@@ -24,7 +24,7 @@ deletes it."""
 def held(host: Host, names: Iterable[str]) -> Iterator[tuple[str, bytes]]:
     """Yield (name, content) for each named secret that this host has: its latest backup, if any, then its content."""
     cache = host.path(CACHE_DIRECTORY)
-    cached_names = {path.relative_to(cache).as_posix() for path in cache.rglob("*") if path.is_file()}
+    cached_names = {path.relative_to(cache).as_posix() for path in cache.rglob("*") if file_status.is_file(path)}
     for name in set(names) & cached_names:
         backups = sorted(host.path(REPLACED).glob(f"{name}.*"), key=lambda path: path.stat().st_mtime_ns)
         if backups:
@@ -73,9 +73,9 @@ class Secret(Resource):
 
     async def apply(self, host: Host) -> None:
         cached = host.path(self.cache_path)
-        if cached.exists() and self._is_damaged(host, cached.read_bytes()):
+        if file_status.exists(cached) and self._is_damaged(host, cached.read_bytes()):
             self._repair_or_remove_cached_copy(host)
-        if not cached.exists() or self._differs_from_spec(cached.read_bytes()):
+        if not file_status.exists(cached) or self._differs_from_spec(cached.read_bytes()):
             await self._fetch_into_cache(host)
         self._write_with_backup(host, host.path(self.path), cached.read_bytes(), self.mode)
 
@@ -83,7 +83,7 @@ class Secret(Resource):
         """Restore the damaged copy from the file. If that is damaged too, remove the copy: other resources read it."""
         cached = host.path(self.cache_path)
         file = host.path(self.path)
-        if file.is_file() and not self._is_damaged(host, file.read_bytes()):
+        if file_status.is_file(file) and not self._is_damaged(host, file.read_bytes()):
             self._write_with_backup(host, cached, file.read_bytes(), 0o600)
         else:
             self._back_up(host, cached.read_bytes())
@@ -101,7 +101,7 @@ class Secret(Resource):
         self._write_with_backup(host, host.path(self.cache_path), content, 0o600)
 
     def _write_with_backup(self, host: Host, path: Path, content: bytes, mode: int) -> None:
-        if path.is_file():
+        if file_status.is_file(path):
             old_content = path.read_bytes()
             if old_content != content:
                 self._back_up(host, old_content)
@@ -127,7 +127,7 @@ class Secret(Resource):
         if self.sha256 and not self._differs_from_spec(content):
             return False
         link = host.path(self._digest_link)
-        return link.is_symlink() and os.readlink(link) != _short_digest(content)
+        return file_status.is_symlink(link) and os.readlink(link) != _short_digest(content)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (restore_step(host, self.path), RestoreFile(str(self.cache_path)), RestoreFile(str(self._digest_link)))

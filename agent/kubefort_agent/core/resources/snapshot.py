@@ -10,7 +10,7 @@ from typing import ClassVar, cast
 
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.files import sha256
 from kubefort.system.paths import ARTIFACTS, SNAPSHOTS
 
@@ -57,7 +57,7 @@ class SnapshotCopy(Resource):
         return await host.cached_check(self.key, token, lambda: self._check(host.path(self.path)))
 
     async def _check(self, local: Path) -> tuple[str, ...]:
-        if not local.exists():
+        if not file_status.exists(local):
             return (f"{self.path}: is missing",)
         matches = await asyncio.to_thread(sha256, local) == self.artifact.sha256
         return () if matches else (f"{self.path}: is corrupt",)

@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Iterable
 from pathlib import Path
 
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.system import Host
 
@@ -38,7 +38,7 @@ def record_start(host: Host, unit: str, digest: str) -> None:
 def forget_start(host: Host, unit: str) -> None:
     """Delete the recorded digest, so that the next apply restarts the unit."""
     record = host.path(RECORDS / unit)
-    if record.exists():
+    if file_status.exists(record):
         files.remove(record)
 
 

@@ -10,7 +10,7 @@ from kubefort.disks import etcd_would_found
 from kubefort.errors import MALFORMED
 from kubefort.kubeadm.names import READ_AT_START
 from kubefort.model.hosts import reasons
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.core.resources import static_pod_control
@@ -95,7 +95,7 @@ class StaticPod(Resource):
     def _kubeadm_manifest(self, host: Host) -> bytes | None:
         """Return the manifest that predates adoption. Return None if there is none, or once it is kept or replaced."""
         file = host.path(self.path)
-        if self.adopts and file.exists() and not started_with(host, self.path.name):
+        if self.adopts and file_status.exists(file) and not started_with(host, self.path.name):
             return file.read_bytes()
         return None
 
@@ -127,7 +127,7 @@ class StaticPod(Resource):
 
     async def stop(self, host: Host) -> None:
         """Stop the pod. The start record is removed last, so that a failed or interrupted stop is retried."""
-        if host.path(self.path).exists() or started_with(host, self.path.name):
+        if file_status.exists(host.path(self.path)) or started_with(host, self.path.name):
             await StopStaticPod(self.name, self.ports, self.data).run(host)
 
     def _stamped_manifest(self, host: Host) -> bytes:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.system import processes
@@ -39,7 +39,9 @@ _log = log.get("static-pods")
 
 async def wait_until_started(host: Host) -> None:
     """Wait at most START_TIMEOUT_S for a running kubelet to start the control-plane components that have a manifest."""
-    waiting_for = [name for name in CONTROL_PLANE_COMPONENTS if host.path(MANIFESTS / f"{name}.yaml").exists()]
+    waiting_for = [
+        name for name in CONTROL_PLANE_COMPONENTS if file_status.exists(host.path(MANIFESTS / f"{name}.yaml"))
+    ]
     deadline = time.monotonic() + START_TIMEOUT_S
     with contextlib.suppress(OSError):
         while waiting_for and processes.named("kubelet", host.root) and time.monotonic() < deadline:
@@ -96,7 +98,7 @@ async def stop(host: Host, name: str, ports: tuple[int, ...], argument: str) -> 
     If kubelet does not stop the pod, restart kubelet and terminate the process.
     """
     manifest = host.path(MANIFESTS / f"{name}.yaml")
-    if manifest.exists():
+    if file_status.exists(manifest):
         with contextlib.suppress(OSError):
             # Let a kubelet that has just started create the pod first. A negative sleep returns at once.
             for kubelet_pid in processes.named("kubelet", host.root):
@@ -129,7 +131,7 @@ async def stop_orphan(host: Host, name: str, argument: str, directory: Path) -> 
 
     `stop` leaves such a pod behind if kubelet takes longer than FIRST_START_S to create its container.
     """
-    if host.path(MANIFESTS / f"{name}.yaml").exists():
+    if file_status.exists(host.path(MANIFESTS / f"{name}.yaml")):
         return
     pids = _pids_in_pods(host, name, argument)
     if pids and all(_has_mounted(host, pid, directory) for pid in pids):

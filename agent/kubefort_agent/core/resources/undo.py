@@ -15,7 +15,7 @@ from kubefort.errors import KubefortError
 from kubefort.firewall import firewalls, rules
 from kubefort.model.document import decode
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 from kubefort.system.paths import COORDINATOR, DATABASE, LOCAL_OPERATOR, OPERATOR_CONFIG, SPEC
 from kubefort.system.process import CommandFailed, run
 
@@ -63,7 +63,7 @@ class RemoveUnit(UndoStep, frozen=True):
 
     async def run(self, host: Host) -> None:
         path = f"/etc/systemd/system/{self.name}"
-        if host.path(path).exists():
+        if file_status.exists(host.path(path)):
             await host.systemd.stop(self.name)
             await host.systemd.disable(self.name)
         restore_or_remove_file = self.original or RestoreFile(path)
@@ -107,7 +107,7 @@ class RemoveContainerdUnit(UndoStep, frozen=True):
         if keeps_running:
             files.write(host.path(RESTART_DUE), b"")
         unit_file = host.path(self.original.path)  # `original.run` below restores or removes it
-        if unit_file.is_file():
+        if file_status.is_file(unit_file):
             if not keeps_running:
                 await containerd_data.mark_namespaces(host)
                 await host.systemd.stop(name)
@@ -140,7 +140,11 @@ class RemoveCniPlugin(UndoStep, frozen=True):
     async def run(self, host: Host) -> None:
         path = host.path(self.path)
         record = host.path(self.record)
-        if record.exists() and path.is_file() and files.sha256(path) in record.read_text().split():
+        if (
+            file_status.exists(record)
+            and file_status.is_file(path)
+            and files.sha256(path) in record.read_text().split()
+        ):
             files.remove(path)
 
 
@@ -153,11 +157,11 @@ class RemoveCoordinator(UndoStep, frozen=True):
     unit: str
 
     async def run(self, host: Host) -> None:
-        if host.path(DATABASE).exists():
+        if file_status.exists(host.path(DATABASE)):
             return
         await host.systemd.stop(self.unit)
         # Check again, because the replica may have become the only coordinator while it was being stopped.
-        if host.path(DATABASE).exists():
+        if file_status.exists(host.path(DATABASE)):
             return
         Disks(host.root).forget("coordinator")
         _remove_shared_credentials(host)
@@ -165,7 +169,7 @@ class RemoveCoordinator(UndoStep, frozen=True):
             if entry.name.startswith("retired-"):
                 continue
             with contextlib.suppress(OSError):
-                if entry.is_dir():
+                if file_status.is_dir(entry):
                     shutil.rmtree(entry)
                 else:
                     entry.unlink()
@@ -266,8 +270,8 @@ class ClosePorts(UndoStep, frozen=True):
 
     async def run(self, host: Host) -> None:
         spec_file = host.path(SPEC)
-        spec = decode(spec_file.read_bytes(), NodeSpec, str(SPEC)) if spec_file.exists() else None
-        if spec is not None and _has_other_hosts(host, spec) and host.path(DATABASE).exists():
+        spec = decode(spec_file.read_bytes(), NodeSpec, str(SPEC)) if file_status.exists(spec_file) else None
+        if spec is not None and _has_other_hosts(host, spec) and file_status.exists(host.path(DATABASE)):
             await firewalls.apply(rules.for_coordinator(spec.node.address), host.root)
         else:
             await firewalls.remove(rules.COORDINATOR, host.root)
@@ -285,7 +289,7 @@ class ReloadUnit(UndoStep, frozen=True):
     name: str
 
     async def run(self, host: Host) -> None:
-        if host.path(RUNNING / f"invocation:{self.name}").is_symlink():
+        if file_status.is_symlink(host.path(RUNNING / f"invocation:{self.name}")):
             await run("systemctl", "reload", self.name, check=False)
 
 
@@ -343,7 +347,7 @@ class RemoveDockerImage(UndoStep, frozen=True):
         if await _docker_exists(host):
             await docker.remove_image(self.ref)
         record = host.path(docker.RECORDS / self.ref.replace("/", "_"))
-        if record.parent.is_dir():
+        if file_status.is_dir(record.parent):
             files.remove(record)
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 from kubefort.errors import InvalidInput
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.system import Host
 from kubefort_agent.system.config_edits import Data, Edits, put, read
@@ -40,7 +40,7 @@ class RestoreFile(UndoStep, frozen=True):
             files.link(local, self.link)
         elif self.content is not None:
             files.write(local, self.content, self.mode, self.owner)
-        elif local.parent.is_dir():
+        elif file_status.is_dir(local.parent):
             files.remove(local)
         for directory in self.created:
             with contextlib.suppress(OSError):
@@ -59,9 +59,9 @@ class RestoreLink(UndoStep, frozen=True):
         path = host.path(self.path)
         if self.target:
             files.link(path, self.target)
-        elif path.is_symlink():
+        elif file_status.is_symlink(path):
             files.remove(path)
-        if self.aside and host.path(self.aside).exists():
+        if self.aside and file_status.exists(host.path(self.aside)):
             host.path(self.aside).rename(path)
             files.sync_directory(path.parent)
 
@@ -117,7 +117,7 @@ class RemoveLinks(UndoStep, frozen=True):
 
     async def run(self, host: Host) -> None:
         for entry in sorted(host.path(self.directory).glob("*")):
-            if entry.is_symlink() and entry.name not in self.kept and entry.readlink().name == entry.name:
+            if file_status.is_symlink(entry) and entry.name not in self.kept and entry.readlink().name == entry.name:
                 files.remove(entry)
         for directory in self.created:
             await RemoveDirectory(directory).run(host)
@@ -146,7 +146,7 @@ class RemoveLine(UndoStep, frozen=True):
 
     async def run(self, host: Host) -> None:
         path = host.path(self.path)
-        if not path.exists():
+        if not file_status.exists(path):
             return
         remaining_lines = [line for line in path.read_text().splitlines() if line != self.line]
         has_settings = any(line and not line.startswith("#") for line in remaining_lines)

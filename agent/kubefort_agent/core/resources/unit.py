@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources import static_pod_control
 from kubefort_agent.core.resources.base import Resource
@@ -126,7 +126,7 @@ class Unit(Resource):
         directory = UNITS / f"{self.name}.d"
         for drop_in in host.path(directory).glob("*.conf"):
             is_loaded = str(directory / drop_in.name) in state.drop_ins
-            is_loaded_and_empty = is_loaded and drop_in.is_file() and drop_in.stat().st_size == 0
+            is_loaded_and_empty = is_loaded and file_status.is_file(drop_in) and drop_in.stat().st_size == 0
             if not is_loaded_and_empty:
                 return True
         return False

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.model.settings.cluster import Volume
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.undo import Undo
@@ -24,11 +24,11 @@ class VolumeSource(Resource):
         return f"volume {self.path}"
 
     async def diff(self, host: Host) -> tuple[str, ...]:
-        return () if host.path(self.path).exists() else (f"{self.path}: is missing",)
+        return () if file_status.exists(host.path(self.path)) else (f"{self.path}: is missing",)
 
     async def apply(self, host: Host) -> None:
         local = host.path(self.path)
-        if local.exists():
+        if file_status.exists(local):
             return
         if self.is_file:
             files.write(local, b"", 0o644)
@@ -36,7 +36,7 @@ class VolumeSource(Resource):
             files.make_directory(local, 0o755)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return () if self.is_file or host.path(self.path).exists() else (RemoveDirectory(str(self.path)),)
+        return () if self.is_file or file_status.exists(host.path(self.path)) else (RemoveDirectory(str(self.path)),)
 
 
 def volume_source(volume: Volume) -> VolumeSource | None:

@@ -15,7 +15,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports.crash_signatures import blames_the_host, errors
 from kubefort.model.text import quoted
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import STATE
 from kubefort.system.process import CommandFailed
 
@@ -169,7 +169,7 @@ def _data_paths(store: ContainerdStore) -> list[Path]:
 
 def _spans_file_systems(host: Host, store: ContainerdStore) -> bool:
     paths = [host.path(path) for path in (store.home, *_data_paths(store))]
-    devices = {path.stat().st_dev for path in paths if path.exists()}
+    devices = {path.stat().st_dev for path in paths if file_status.exists(path)}
     return len(devices) > 1
 
 

@@ -22,7 +22,7 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports.crash_signatures import blames_the_host, errors
 from kubefort.model.text import quoted
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import ARTIFACTS
 
 from kubefort_agent.features.healing.layers import Comparer, chain_ids
@@ -53,7 +53,7 @@ def state(host: Host) -> Rebuildable:
 def other_users(host: Host) -> str | None:
     """Return what Docker has that the agent did not create, such as "volumes", or None if it has nothing else."""
     root = host.path(home(host))
-    if not root.is_dir():
+    if not file_status.is_dir(root):
         return "data in an unknown directory"
     if any(root.glob("volumes/*/_data")):
         return "volumes"
@@ -88,7 +88,7 @@ def _is_running(host: Host, id: str = "*") -> bool:
     for directory in docker.TASKS:
         for pid_file in host.path(directory).glob(f"{id}/init.pid"):
             pid = pid_file.read_text().strip()
-            if host.path("/proc").joinpath(pid).exists():
+            if file_status.exists(host.path("/proc").joinpath(pid)):
                 return True
     return False
 
@@ -207,7 +207,7 @@ async def inspect_images(host: Host, comparer: Comparer, refs: list[str]) -> Dam
 async def _layer_problem(comparer: Comparer, root: Path, image: _LoadedImage, layer: str) -> str | None:
     """Describe the damage to a layer's records or files. Return None if none is found, or Docker lacks the layer."""
     records = _layer_records(root, layer)
-    if not records.is_dir():
+    if not file_status.is_dir(records):
         return None
     directory = _layer_directory(root, layer)
     if directory is None:
@@ -266,7 +266,7 @@ def _layer_records(root: Path, layer: str) -> Path:
 def _layer_directory(root: Path, layer: str) -> Path | None:
     """Return the directory with a layer's files, or None if the record that names it is missing or invalid."""
     records = _layer_records(root, layer)
-    if not records.is_dir():
+    if not file_status.is_dir(records):
         return None
     cache_id = _read_text(records / "cache-id")
     if not re.fullmatch(r"[0-9a-f]{64}", cache_id):

@@ -27,6 +27,7 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.hosts.status import Check, Severity
 from kubefort.model.text import abridged, quoted
+from kubefort.system import file_status
 from kubefort.system.retry import within
 
 from kubefort_agent.features.healing.layers import Comparer, chain_ids
@@ -188,7 +189,7 @@ class ImageRepair:
             blob = self._host.path(store.blob(digest))
             has_valid_blob = await asyncio.to_thread(_is_valid, blob, digest)
             # With discard_unpacked_layers, containerd removes the blob of a layer that it has unpacked.
-            was_discarded = not has_valid_blob and not blob.exists() and snapshot is not None
+            was_discarded = not has_valid_blob and not file_status.exists(blob) and snapshot is not None
             if not has_valid_blob and not was_discarded:
                 return _ImageDamage(f"blob {digest} is missing or invalid")
             if snapshot is None:  # containerd unpacks it for the next container
@@ -385,7 +386,7 @@ class _ContentReader:
         """Return the document with this digest, or None if its blob is missing or damaged."""
         blob = self._host.path(self._store.blob(digest))
         self._documents_read += 1
-        is_too_large = blob.exists() and blob.stat().st_size > MAX_DOCUMENT_BYTES
+        is_too_large = file_status.exists(blob) and blob.stat().st_size > MAX_DOCUMENT_BYTES
         if self._documents_read > MAX_DOCUMENTS or is_too_large:
             raise NotChecked("its manifests are too many or too large")
         if not _is_valid(blob, digest):

@@ -14,7 +14,7 @@ from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.kubeadm.kubelet import chosen
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.reports import crash_signatures
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import KUBELET
 from kubefort.system.retry import within
 
@@ -138,7 +138,7 @@ def _is_kubelet_file(host: Host, path: Path) -> bool:
     """Return whether a path is a regular file that no link leads to, outside the directories in OF_OTHERS."""
     relative = path.relative_to(KUBELET)
     local = host.path(path)
-    if not local.is_file():
+    if not file_status.is_file(local):
         return False
     has_link = local.resolve() != host.path(KUBELET).resolve() / relative
     return not has_link and relative.parts[0] not in OF_OTHERS
@@ -148,7 +148,7 @@ def certificates(host: Host, spec: NodeSpec) -> Iterator[Suspect]:
     """Yield the unusable certificates that the kubelet issues or requests by itself. The agent repairs the others."""
     for paths in _serving_certificates(host, spec):
         local_paths = [host.resolve(path) for path in paths]
-        contents = [local.read_bytes() for local in local_paths if local.exists()]
+        contents = [local.read_bytes() for local in local_paths if file_status.exists(local)]
         if not contents or _can_load(certificate=local_paths[0], key=local_paths[-1]):
             continue
         yield Suspect(

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 from kubefort.system.paths import KUBELET
 from kubefort.system.process import CommandFailed
 
@@ -155,7 +155,7 @@ class LeftoverWatcher(HostWatcher):
         """Yield libcni's results and any plugin's torn files, if they are named after a sandbox that does not run."""
         for local in self._host.path(STATE).glob("*/*"):
             sandbox = _sandbox_id(local.name)
-            if sandbox is None or sandbox in running or not local.is_file():
+            if sandbox is None or sandbox in running or not file_status.is_file(local):
                 continue
             with contextlib.suppress(FileNotFoundError):
                 path = STATE / local.parent.name / local.name

@@ -16,7 +16,7 @@ from urllib.parse import quote, unquote
 from kubefort.errors import Refused
 from kubefort.model.hosts.reasons import STATE_MOVED_ASIDE
 from kubefort.model.text import is_number
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import RUN
 
 from kubefort_agent.system import mounts
@@ -45,7 +45,7 @@ class Rebuildable:
 
     def was_tried(self, host: Host) -> bool:
         """Return whether the state was moved aside in this boot, and its component has not recovered since."""
-        return self._marker_file(host).exists()
+        return file_status.exists(self._marker_file(host))
 
     def record_try(self, host: Host) -> None:
         """Make `was_tried` hold. Call this if the component has removed the state, and nothing is left to move."""
@@ -60,7 +60,7 @@ class Rebuildable:
         present = [path for path in paths if os.path.lexists(host.path(path))]
         if not present or self.was_tried(host):
             return False
-        directories = tuple(str(path) for path in present if not host.path(path).is_symlink())
+        directories = tuple(str(path) for path in present if not file_status.is_symlink(host.path(path)))
         if mounted := mounts.mounted_below(host.root, directories):
             raise Refused(f"cannot move {self.kind} aside: {mounted[0]} is mounted", f"run `umount {mounted[0]}`")
         # Copies are numbered and not dated, because the clock may be wrong.

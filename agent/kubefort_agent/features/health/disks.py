@@ -12,6 +12,7 @@ from typing import NamedTuple
 from kubefort import findings
 from kubefort.disks import etcd_can_found
 from kubefort.model.hosts.status import Check
+from kubefort.system import file_status
 from kubefort.system.paths import ETCD_DATA, KUBELET, STATE
 
 from kubefort_agent.core.resources import old_etcd_data
@@ -135,7 +136,7 @@ class DiskWatcher(HostWatcher):
         directories = []
         etcd_free_mib = None
         for path, file_system in file_systems.items():
-            if host.path(path).is_dir():
+            if file_status.is_dir(host.path(path)):
                 disk = _disk(host.path(path))
                 directories.append(WatchedDirectory(path, file_system, disk))
                 if path == ETCD_DATA:

@@ -11,6 +11,7 @@ from kubefort import findings
 from kubefort.kubeadm.certificates import KUBELET_PEM
 from kubefort.model.hosts.status import Check
 from kubefort.model.text import format_names
+from kubefort.system import file_status
 from kubefort.system.paths import CONFIG, COORDINATOR, STATE
 
 from kubefort_agent.core.resources import cleanup, secret
@@ -86,7 +87,7 @@ class KeptDataWatcher(HostWatcher):
         for path, first_seen in self._first_seen.items():
             if now - first_seen < ABANDONED_AFTER_S:
                 continue
-            if path.is_dir():
+            if file_status.is_dir(path):
                 shutil.rmtree(path, ignore_errors=True)
             else:
                 with contextlib.suppress(OSError):  # other findings report a disk that cannot be written
@@ -95,7 +96,7 @@ class KeptDataWatcher(HostWatcher):
 
 def _size(path: Path) -> int:
     """Return the bytes of a file, or of all files in a directory."""
-    file_paths = [] if path.is_dir() else [path]
+    file_paths = [] if file_status.is_dir(path) else [path]
     for parent, _, names in os.walk(path):
         file_paths += [Path(parent, name) for name in names]
     total_bytes = 0

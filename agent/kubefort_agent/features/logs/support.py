@@ -27,7 +27,7 @@ from kubefort.model.network import bgp
 from kubefort.redaction import config_lines, sources
 from kubefort.redaction.known import KnownValues
 from kubefort.redaction.settings import outline
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 from kubefort.system.process import run, stream
 
 from kubefort_agent.core import runmodes
@@ -175,14 +175,14 @@ class _HostCollector:
         socket_path = self._path(bgp.CONTROL_SOCKET)
         replies = []
         for command in ("show status", "show protocols all", "show bfd sessions"):
-            if socket_path.exists():
+            if file_status.exists(socket_path):
                 reply = await bird_socket.ask(socket_path, command)
                 replies.append(f"$ {command}\n{reply}")
         lines, problem = _lines_within_limit("\n".join(replies))
         return _FileContent(self.redactor.lines(lines), problem)
 
     async def config(self, path: Path) -> _FileContent:
-        if not self._path(path).is_file():
+        if not file_status.is_file(self._path(path)):
             return _FileContent([])
         with self._path(path).open(errors="replace") as file:
             lines, problem = _lines_within_limit(file.read(MAX_FILE_BYTES + 1))

@@ -8,6 +8,7 @@ from pathlib import Path
 from kubefort.errors import InvalidInput
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
+from kubefort.system import file_status
 
 from kubefort_agent.core.components import host_files
 from kubefort_agent.core.components.bundled_runtime import from_bundle, planned_facts
@@ -53,7 +54,7 @@ def _check_plan(host: Host, spec: NodeSpec, planned: ContainerdPlan) -> list[Che
         checks.append(Check(NAME, "error", message, "\n".join((hint, *hosts_files(planned.wanted)))))
     for document, _ in planned.changed:
         directory = local(host.root, document.path).parent
-        if directory.is_dir() and not os.access(directory, os.W_OK):
+        if file_status.is_dir(directory) and not os.access(directory, os.W_OK):
             message = f"cannot change {document.path}: its directory is read-only"
             checks.append(Check(NAME, "error", message, "\n".join(("set these keys yourself:", *planned.differences))))
     return checks

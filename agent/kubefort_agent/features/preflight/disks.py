@@ -12,7 +12,7 @@ from kubefort import findings
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check, Severity
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources import old_etcd_data
 from kubefort_agent.features.preflight import executables
@@ -46,7 +46,7 @@ async def empty_directories(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the host is not a node of another cluster (kubeadm: FileAvailable)."""
-    if not host.path(KUBELET_KUBECONFIG).exists():
+    if not file_status.exists(host.path(KUBELET_KUBECONFIG)):
         return []
     name = "FileAvailable-" + KUBELET_KUBECONFIG.replace("/", "-")
     message = f"{KUBELET_KUBECONFIG} already exists; this host may be a node of another cluster"
@@ -65,12 +65,12 @@ async def disk_space(host: Host, spec: NodeSpec) -> list[Check]:
     # If containerd keeps its images on a disk of their own, that needs as much.
     image_directory = locations(host.root).root
     image_path = host.path(image_directory)
-    if image_path.is_dir() and image_path.stat().st_dev != host.path("/var/lib").stat().st_dev:
+    if file_status.is_dir(image_path) and image_path.stat().st_dev != host.path("/var/lib").stat().st_dev:
         needed_by_directory[image_directory] = needed_by_directory["/var/lib"]
 
     for directory, needed in needed_by_directory.items():
         path = host.path(directory)
-        if not path.is_dir():
+        if not file_status.is_dir(path):
             continue
         free = shutil.disk_usage(path).free
         if free < needed:
@@ -84,7 +84,9 @@ async def etcd_latency(host: Host, spec: NodeSpec) -> list[Check]:
     """Check the second-highest latency of 50 small synced writes (EtcdDiskLatency)."""
     if not spec.is_control_plane:
         return []
-    directory = next(candidate for candidate in ("/var/lib/etcd", "/var/lib") if host.path(candidate).is_dir())
+    directory = next(
+        candidate for candidate in ("/var/lib/etcd", "/var/lib") if file_status.is_dir(host.path(candidate))
+    )
     latency = await asyncio.to_thread(_fsync_latency, host.path(directory))
     if latency <= SLOW_FSYNC:
         return []

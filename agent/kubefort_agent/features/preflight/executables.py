@@ -10,6 +10,7 @@ from kubefort import findings
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.releases.runtimes import artifacts_of
+from kubefort.system import file_status
 from kubefort.system.paths import COORDINATOR
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle
@@ -36,7 +37,7 @@ def _binary_directories(spec: NodeSpec) -> list[Path]:
 
 def _nearest_existing(host: Host, directory: Path) -> Path:
     """Return the directory if it exists, or else its nearest parent that does."""
-    return next(path for path in (directory, *directory.parents) if host.path(path).exists())
+    return next(path for path in (directory, *directory.parents) if file_status.exists(host.path(path)))
 
 
 async def mount_options(host: Host, spec: NodeSpec) -> list[Check]:
@@ -60,7 +61,7 @@ def lacking_space(host: Host, spec: NodeSpec) -> list[Check]:
     directory_by_device: dict[int, Path] = {}
     for artifact in artifacts:
         directory = CNI_DIRECTORY if artifact.kind == "cni" else BUNDLED / spec.cluster.kubernetes_version
-        if not host.path(directory / artifact.name).exists():
+        if not file_status.exists(host.path(directory / artifact.name)):
             existing = _nearest_existing(host, directory)
             device = host.path(existing).stat().st_dev
             bytes_by_device[device] += artifact.size

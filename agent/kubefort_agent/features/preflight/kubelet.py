@@ -17,6 +17,7 @@ from kubefort.model.hosts.status import Check
 from kubefort.model.settings.cluster import arguments
 from kubefort.model.settings.removed_flags import REMOVED_FLAGS
 from kubefort.model.versions import parse
+from kubefort.system import file_status
 
 from kubefort_agent.core.resources import binary
 from kubefort_agent.core.resources.smoke_test import SmokeTest, SmokeTestVerdict
@@ -38,7 +39,7 @@ async def named_files(host: Host, spec: NodeSpec) -> list[Check]:
     checks = []
     for field in kubelet.FILE_FIELDS:
         path = settings.get(field)
-        if path and path not in provided_by_cluster and not host.path(path).exists():
+        if path and path not in provided_by_cluster and not file_status.exists(host.path(path)):
             message = f"{path} not found (kubelet.{field})"
             checks.append(Check("KubeletFile", "error", message, "create the file, or remove the setting"))
     return checks
@@ -98,7 +99,7 @@ async def _try_kubelet(host: Host, artifact: Artifact, cluster_flags: tuple[str,
     """Install the kubelet temporarily, run its smoke test, and leave nothing behind."""
     source = await host.source.artifact(artifact)
     path = binary.Binary(artifact, "smoke-test").path
-    new_directories = [host.path(parent) for parent in path.parents if not host.path(parent).exists()]
+    new_directories = [host.path(parent) for parent in path.parents if not file_status.exists(host.path(parent))]
     try:
         await asyncio.to_thread(binary.install, source, host.path(path))
         smoke_test = SmokeTest(
@@ -117,7 +118,7 @@ async def graceful_shutdown(host: Host, spec: NodeSpec) -> list[Check]:
     if not kubelet.shutdown_seconds(spec.cluster):
         return []
     effect = "pods will not be stopped gracefully when the host shuts down"
-    if not host.path("/run/dbus/system_bus_socket").exists():
+    if not file_status.exists(host.path("/run/dbus/system_bus_socket")):
         return [Check("GracefulShutdown", "warning", f"D-Bus is not running; {effect}", install_command(host, "dbus"))]
     if (await host.systemd.show("systemd-logind.service")).masked:
         hint = "systemctl unmask systemd-logind"

@@ -11,6 +11,7 @@ from kubefort.kubeadm.proxy import proxy_modules
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.versions import parse
+from kubefort.system import file_status
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.kernel_settings import MODULES
@@ -72,7 +73,7 @@ async def system(host: Host, spec: NodeSpec) -> list[Check]:
         message = f"missing cgroup controllers: {', '.join(missing)}"
         hint = "enable them on the kernel command line, for example with cgroup_enable=memory"
         checks.append(Check("SystemVerification", "error", message, hint))
-    has_cgroup_v1 = not host.path("/sys/fs/cgroup/cgroup.controllers").exists()
+    has_cgroup_v1 = not file_status.exists(host.path("/sys/fs/cgroup/cgroup.controllers"))
     if has_cgroup_v1 and parse(spec.cluster.kubernetes_version).minor >= DEPRECATES_CGROUP_V1:
         message = (
             f"the host uses cgroup v1, which Kubernetes has deprecated since 1.{DEPRECATES_CGROUP_V1}; "
@@ -85,7 +86,7 @@ async def system(host: Host, spec: NodeSpec) -> list[Check]:
 
 def _enabled_controllers(root: Path) -> set[str]:
     cgroup_v2_list = root / "sys/fs/cgroup/cgroup.controllers"
-    if cgroup_v2_list.exists():
+    if file_status.exists(cgroup_v2_list):
         return set(cgroup_v2_list.read_text().split())
     # After the header, each row starts with a controller's name, and ends with 1 if it is enabled.
     rows = [line.split() for line in unit_files.read(root, "/proc/cgroups").splitlines()[1:]]

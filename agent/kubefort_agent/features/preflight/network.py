@@ -10,6 +10,7 @@ from kubefort.kubeadm.flags import HOST_ADDRESS, fixed_addresses
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.system import file_status
 
 from kubefort_agent.core.resources.route_choice import Reach, pack
 from kubefort_agent.features.bgp.source_address import by_route
@@ -193,7 +194,7 @@ async def ip_forwarding(host: Host, spec: NodeSpec) -> list[Check]:
     for name in parameters:
         path = kernel.sysctl_path(name, host.root)
         check_name = "FileContent--proc-sys-" + name.replace(".", "-")
-        if not path.exists():
+        if not file_status.exists(path):
             message = f"kernel parameter {name} does not exist, but pod networking requires it"
             hint = (
                 "remove ipv6.disable=1 from the kernel command line (/etc/default/grub), run `update-grub`, and reboot"

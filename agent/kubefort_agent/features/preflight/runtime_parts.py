@@ -4,7 +4,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.releases.runtimes import TITLES, Part, artifacts_of, numbers, unmet_requirement, version_of
 from kubefort.model.versions import parse
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.bundled_runtime import BLOCKER_HINT, from_bundle, lacking, planned_facts
@@ -111,9 +111,9 @@ async def containerd_version(host: Host, spec: NodeSpec) -> list[Check]:
 async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that containerd can load its AppArmor profile, and that the profile suits the kernel."""
     enabled = host.path("/sys/module/apparmor/parameters/enabled")
-    if not enabled.exists() or not enabled.read_text().startswith("Y"):
+    if not file_status.exists(enabled) or not enabled.read_text().startswith("Y"):
         return []
-    if host.path("/sbin/apparmor_parser").exists():
+    if file_status.exists(host.path("/sbin/apparmor_parser")):
         return _check_exec_signals(host) + await _check_confined_runc(host, spec)
     hint = install_command(host, "apparmor", suse="apparmor-parser")
     message = "AppArmor is enabled, but apparmor_parser is not installed"
@@ -163,7 +163,7 @@ async def _check_confined_runc(host: Host, spec: NodeSpec) -> list[Check]:
 async def selinux(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that Kubefort can label its files, and that the policy covers containers, if SELinux is enabled."""
     enforce = host.path("/sys/fs/selinux/enforce")
-    if not enforce.exists():
+    if not file_status.exists(enforce):
         return []
     try:
         label = (await run("matchpathcon", "-n", "-m", "file", "/usr/bin/containerd")).stdout

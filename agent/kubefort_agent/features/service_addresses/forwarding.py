@@ -18,7 +18,7 @@ from kubefort.kubeadm.run_modes import holds_service_addresses
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network import vip_services
 from kubefort.model.network.vip_services import Forwarding
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within
 
@@ -171,9 +171,9 @@ class ForwardingWatcher(HostWatcher):
         answers = await self._collect_answers(spec, {port for port in health_ports.values() if port is not None})
         current = _decide_forwarding(health_ports, answers, previous)
 
-        if not self._path.parent.is_dir():  # systemd creates it for kubefort-vip.
+        if not file_status.is_dir(self._path.parent):  # systemd creates it for kubefort-vip.
             return
-        if current != previous or not self._path.exists():
+        if current != previous or not file_status.exists(self._path):
             files.write(self._path, msgspec.json.encode(current), 0o600)
         elif time.monotonic() >= self._touch_due_at:  # shows kubefort-vip that the answer is still current
             self._touch_due_at = time.monotonic() + spec.cluster.failover.reset_after_seconds / 10

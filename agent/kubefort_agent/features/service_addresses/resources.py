@@ -22,7 +22,7 @@ from kubefort.model.network.service_addresses import (
     pool_of,
 )
 from kubefort.model.network.vip_services import CONFIG_PATH, AnnouncedAddress, ServicesFile, SharedAddress
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.network import vip_unit
@@ -116,7 +116,7 @@ def usable_networks(settings: ServiceLoadBalancer, root: Path) -> tuple[str, ...
     if not pools:
         return ()
     on_named_interface = [
-        pool for pool in pools if pool.interface and (root / "sys/class/net" / pool.interface).exists()
+        pool for pool in pools if pool.interface and file_status.exists(root / "sys/class/net" / pool.interface)
     ]
     if len(on_named_interface) == len(pools):
         return ALL_NETWORKS

@@ -4,6 +4,7 @@ import contextlib
 import re
 from pathlib import Path
 
+from kubefort.system import file_status
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.system.network.routes import Routes
@@ -69,7 +70,7 @@ async def remove_tables_and_ipvs(mode: str, root: Path) -> None:
         tables = await _try_run("nft", "list", "tables")
         for family in re.findall(r"^table\s(ip6?)\skube-proxy$", tables, re.MULTILINE):
             await run("nft", "delete", "table", family, "kube-proxy", timeout=60)
-    if mode != "ipvs" and (root / "sys/class/net" / IPVS_DEVICE).exists():
+    if mode != "ipvs" and file_status.exists(root / "sys/class/net" / IPVS_DEVICE):
         await _try_run("ipvsadm", "--clear")
         ipsets = await _try_run("ipset", "list", "-name")
         for name in ipsets.split():

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kubefort.errors import MALFORMED
+from kubefort.system import file_status
 from kubefort.system.process import run
 
 from kubefort_agent.system import mounts, processes
@@ -59,7 +60,7 @@ def address_of(text: str) -> Address | None:
 @contextlib.contextmanager
 def lock(directory: Path) -> Iterator[None]:
     """Hold the lock under which host-local changes a network's leases. Raises BlockingIOError if it is taken."""
-    if not directory.is_dir():  # the network does not use host-local
+    if not file_status.is_dir(directory):  # the network does not use host-local
         yield
         return
     descriptor = os.open(directory / "lock", os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)
@@ -114,7 +115,7 @@ def _tables_of_processes(host: Host) -> dict[int, str]:
 
 
 def _table_names(host: Host) -> tuple[str, ...]:
-    has_ipv6 = host.path("/proc/net/if_inet6").exists()
+    has_ipv6 = file_status.exists(host.path("/proc/net/if_inet6"))
     return (_IPV4_TABLE, _IPV6_TABLE) if has_ipv6 else (_IPV4_TABLE,)
 
 

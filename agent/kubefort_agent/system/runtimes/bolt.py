@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from kubefort.errors import InvalidInput, Unavailable
+from kubefort.system import file_status
 
 Bucket = dict[str, Any]
 """Key → bytes, or a nested Bucket."""
@@ -65,7 +66,7 @@ def read(path: Path) -> Bucket:
 
     Raises Damaged, OSError, or Unavailable if the file changed during every attempt.
     """
-    if not path.exists():
+    if not file_status.exists(path):
         return {}
     with path.open("rb", buffering=0) as file:
         for _ in range(_ATTEMPTS):

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kubefort.errors import KubefortError
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import CONTAINERD_RECORDS, ETCD_DATA
 from kubefort.system.process import CommandFailed, Output, run
 
@@ -137,7 +137,7 @@ class Containerd:
         """Return whether the manifest or configuration of a pinned image is missing or corrupt on disk."""
         await self.images()
         blobs = root / locations(root).root.lstrip("/") / BLOBS
-        return blobs.is_dir() and not _is_intact(blobs, self._pinned_digests.get(full_reference(ref), ""))
+        return file_status.is_dir(blobs) and not _is_intact(blobs, self._pinned_digests.get(full_reference(ref), ""))
 
     def mark_interrupted(self, ref: str) -> None:
         """Record that the import of an image was interrupted. The image is removed before the next import."""

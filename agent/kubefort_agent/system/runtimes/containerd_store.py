@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from kubefort.system import file_status
 from kubefort.system.paths import CONTAINERD_RECORDS
 
 from kubefort_agent.system.config_edits import get
@@ -174,7 +175,7 @@ class ContainerdStore:
             pid = self._host.path(self._state / TASKS / namespace).joinpath(id, "init.pid").read_text().strip()
         except FileNotFoundError:
             return False
-        return self._host.path("/proc").joinpath(pid).exists()
+        return file_status.exists(self._host.path("/proc").joinpath(pid))
 
     def has_pod_tasks(self) -> bool:
         """Return whether a container in Kubernetes' namespace has a process, without reading a database."""

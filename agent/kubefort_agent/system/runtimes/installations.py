@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.model.releases.runtimes import BINARIES, CNI_PLUGINS, PARTS, Part
+from kubefort.system import file_status
 from kubefort.system.paths import STATE
 
 from kubefort_agent.system.runtimes.containerd_config import bundle_blocker, has_bundled_unit, installed_version
@@ -54,7 +55,7 @@ def own_binary(name: str) -> Path | None:
         path = Path(directory, name)
         if path.resolve().is_relative_to(BUNDLED.resolve()):
             path = path.with_name(name + ASIDE)  # the link may have replaced the host's binary
-        if path.is_file() and os.access(path, os.X_OK):
+        if file_status.is_file(path) and os.access(path, os.X_OK):
             return path
     return None
 
@@ -65,23 +66,23 @@ def own_cni_directory(root: Path) -> str:
     for directory in _CNI_DIRECTORIES:
         if directory == str(CNI_DIRECTORY) and _has_installed_cni_plugins(root):
             continue
-        if all((_below(root, directory) / name).exists() for name in CNI_PLUGINS):
+        if all(file_status.exists(_below(root, directory) / name) for name in CNI_PLUGINS):
             candidates.append(directory)
-    links_last = sorted(candidates, key=lambda directory: _below(root, directory).is_symlink())
+    links_last = sorted(candidates, key=lambda directory: file_status.is_symlink(_below(root, directory)))
     return links_last[0] if links_last else ""
 
 
 def _has_installed_cni_plugins(root: Path) -> bool:
     """Return whether the agent has written any of the required plugins to CNI_DIRECTORY."""
-    return any(_below(root, CNI_RECORDS / name).exists() for name in CNI_PLUGINS)
+    return any(file_status.exists(_below(root, CNI_RECORDS / name)) for name in CNI_PLUGINS)
 
 
 def has_unit_file(name: str, root: Path) -> bool:
     """Return whether a unit is installed and not masked, without asking systemd."""
     for directory in _UNIT_DIRECTORIES:
         path = root / directory / "systemd/system" / name
-        if path.exists():
-            return path.is_file()  # a masked unit is a link to /dev/null
+        if file_status.exists(path):
+            return file_status.is_file(path)  # a masked unit is a link to /dev/null
     return False
 
 

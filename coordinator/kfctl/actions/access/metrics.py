@@ -11,7 +11,7 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.hosts.coordinators import MIN_CONTROL_PLANES
 from kubefort.model.reports.fleet import CONTROL_PLANES
 from kubefort.pki import identity
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 
 from kfctl.api import credentials
 from kfctl.api.client import Client, connect
@@ -113,7 +113,7 @@ async def _create_viewer(config: Path, directory: Path, name: str, *, dry_run: b
         await client.create_operator(name, "viewer", csr, dry_run=True)
         if dry_run:
             return
-        if not directory.is_dir():
+        if not file_status.is_dir(directory):
             files.make_directory(directory)
             directory.chmod(0o755)
         if not os.access(directory, os.W_OK):  # checked first, because the viewer's key would be lost

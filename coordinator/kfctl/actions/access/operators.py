@@ -7,7 +7,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.model import document
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kfctl.api import credentials
 from kfctl.api.client import Client
@@ -36,7 +36,7 @@ def request(config: Path, *, dry_run: bool) -> str:
     key = identity.new_key()
     if not dry_run:
         try:
-            if not path.parent.is_dir():
+            if not file_status.is_dir(path.parent):
                 files.make_directory(path.parent, 0o700)
             files.write(path, key, 0o600)
         except OSError as error:

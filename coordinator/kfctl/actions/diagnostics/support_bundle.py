@@ -20,6 +20,7 @@ from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.redaction import sources
 from kubefort.redaction.settings import outline
+from kubefort.system import file_status
 from kubefort.system.process import stream_lines
 
 from kfctl.actions.diagnostics import doctor
@@ -279,5 +280,5 @@ def check_target(path: Path) -> None:
     """Raise InvalidInput unless `path` is a new file in a directory that is writable."""
     if os.path.lexists(path):
         raise InvalidInput(f"{path} already exists", "choose another name with --output-file")
-    if not path.parent.is_dir() or not os.access(path.parent, os.W_OK):
+    if not file_status.is_dir(path.parent) or not os.access(path.parent, os.W_OK):
         raise InvalidInput(f"cannot write to the directory {path.parent}", "choose another one with --output-file")

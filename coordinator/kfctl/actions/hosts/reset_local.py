@@ -8,7 +8,7 @@ from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.pki import enrolment_state
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 from kubefort.system.retry import backoff, within
 
 from kfctl.local import coordinator_setup, disks, this_host
@@ -44,7 +44,7 @@ def _count_owned_resources() -> int:
 
 
 def _has_resources_to_remove() -> bool:
-    return paths.SPEC.exists() and _count_owned_resources() > 0
+    return file_status.exists(paths.SPEC) and _count_owned_resources() > 0
 
 
 def _write_absent_spec() -> None:

@@ -21,7 +21,7 @@ from kubefort.model.hosts.status import Check
 from kubefort.model.operations.restore import PLAN, RestorePlan, RestoreRequest
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.settings.cluster import Cluster
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 from msgspec.structs import replace
 
 from kfctl.actions.recovery import backup
@@ -249,7 +249,9 @@ def _commit(work: Path, plan: RestorePlan) -> None:
     """Make `work`, with the plan in it, the coordinator's directory."""
     files.write(work / PLAN, document.encode(plan), 0o600)
     try:
-        if paths.COORDINATOR.is_dir() and any(paths.COORDINATOR.iterdir()):  # it has no state, but may have keys
+        if file_status.is_dir(paths.COORDINATOR) and any(
+            paths.COORDINATOR.iterdir()
+        ):  # it has no state, but may have keys
             files.set_aside(paths.COORDINATOR, f"{paths.COORDINATOR.name}.before-restore")
         work.replace(paths.COORDINATOR)
     except OSError as error:

@@ -30,7 +30,7 @@ from kubefort.model.settings import named_addons
 from kubefort.model.settings.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.settings.host_files import with_sources, with_stored_bmcs
 from kubefort.pki import identity
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 from kubefort.system.process import run
 from msgspec.structs import replace
 
@@ -296,7 +296,7 @@ async def own_address(options: InitOptions, file: ClusterFile, host: str) -> str
     own_entry = _find_entry(file, host)
     if own_entry is not None and own_entry.address:
         return await this_host.check_address(own_entry.address)
-    if options.operator_config.is_file():
+    if file_status.is_file(options.operator_config):
         earlier_address = _without_port(credentials.load(options.operator_config).address)
         if earlier_address in await this_host.addresses():
             return earlier_address
@@ -413,7 +413,7 @@ async def dry_init(options: InitOptions, output: Output, sources: Sources | None
     await require_one_subnet(options, file, address)
     given_versions = [read_manifest(directory).kubernetes_version for directory in options.bundles]
 
-    has_coordinator = options.operator_config.is_file()
+    has_coordinator = file_status.is_file(options.operator_config)
     stored_versions: list[str] = []
     if has_coordinator:
         async with Client(credentials.load(options.operator_config)) as client:
@@ -481,7 +481,7 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
     """Return `options`, with a downloaded bundle if none was given and the coordinator lacks the one it needs."""
     this_host.require_root("init")
     is_member = enrolled() is not None
-    is_set_up = is_member and (paths.KUBERNETES / "admin.conf").exists()
+    is_set_up = is_member and file_status.exists(paths.KUBERNETES / "admin.conf")
     report = reporter(output)
     if options.bundles or is_set_up:
         bundles.warn_of_unused_releases(sources, report)

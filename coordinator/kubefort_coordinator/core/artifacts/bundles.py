@@ -22,7 +22,7 @@ from kubefort.model.releases.bundle import (
     read_bundle,
     read_manifest,
 )
-from kubefort.system import files, paths, untrusted_files
+from kubefort.system import file_status, files, paths, untrusted_files
 from kubefort.system.etcdutl import TOOLS
 from msgspec.structs import replace
 
@@ -56,7 +56,7 @@ class Bundles:
         """
         for old in self._directory.glob(".*.old"):
             version = old.name.removeprefix(".").removesuffix(".old")
-            if not (self._directory / version).exists():
+            if not file_status.exists(self._directory / version):
                 os.replace(old, self._directory / version)
         for leftover in (*self._directory.glob(".*.old"), *self._directory.glob(".*.new")):
             shutil.rmtree(leftover, ignore_errors=True)
@@ -64,7 +64,11 @@ class Bundles:
 
     def directories(self) -> set[str]:
         """Return the versions that have a directory here, including those whose bundle is incomplete."""
-        return {path.name for path in self._directory.glob("v*") if versions.is_version(path.name) and path.is_dir()}
+        return {
+            path.name
+            for path in self._directory.glob("v*")
+            if versions.is_version(path.name) and file_status.is_dir(path)
+        }
 
     def discard(self, unused: Iterable[str]) -> list[str]:
         """Take bundles out of use, each with one rename, and return their versions. Then call `delete_discarded`.
@@ -186,7 +190,7 @@ class Bundles:
 
     def _replace(self, version: str, staged: Path, replaced: Path) -> None:
         target = self._directory / version
-        if target.exists():
+        if file_status.exists(target):
             os.replace(target, replaced)
         os.replace(staged, target)
         files.sync_directory(self._directory)
@@ -194,7 +198,7 @@ class Bundles:
 
     def has(self, version: str) -> bool:
         """Return whether a bundle is stored. `version` can be any text from a request."""
-        return versions.is_version(version) and (self._directory / version / MANIFEST).is_file()
+        return versions.is_version(version) and file_status.is_file(self._directory / version / MANIFEST)
 
     def with_manifest(self, manifest: Manifest) -> Bundles:
         """Return a view whose `get` and `artifacts` answer as if this bundle had been added."""
@@ -284,7 +288,7 @@ class Bundles:
             directory = self._directory / manifest.kubernetes_version
             artifacts = [Artifact("file", entry.file, entry.sha256, entry.size) for entry in manifest.artifacts]
             for file in (directory / SIGNATURE, directory / MANIFEST):
-                if file.is_file():
+                if file_status.is_file(file):
                     artifacts.append(Artifact("file", file.name, files.sha256(file), file.stat().st_size))
             files_by_version[directory.name] = tuple(artifacts)
         return files_by_version

@@ -7,7 +7,7 @@ import time
 from pathlib import Path, PurePosixPath
 
 from kubefort.errors import InvalidInput, KubefortError, describe
-from kubefort.system import files
+from kubefort.system import file_status, files
 
 from kubefort_coordinator.core.util.disk_space import require_disk_space
 
@@ -30,7 +30,7 @@ class Uploads:
         try:
             require_disk_space(self._directory, len(data), f"the upload of {name}")
             if offset:
-                size = file.stat().st_size if file.is_file() else 0
+                size = file.stat().st_size if file_status.is_file(file) else 0
                 if size != offset:
                     raise InvalidInput(f"{name} continues at byte {offset}, but has {size} bytes", "re-run the command")
             files.make_directory(file.parent, 0o700)

@@ -21,7 +21,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE, KeyAlgorithm, Role
 from kubefort.model.settings.keys import SECRETS, SIGNING, Key
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.ca import CA_LIFETIME, CertificateAuthority
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import FLEET_CA, LOCAL_OPERATOR
 
 from kubefort_coordinator.core.state.records.documents import FleetCARecord
@@ -114,7 +114,7 @@ class Pki:
     def _remove_external_ca(self, name: CAName) -> None:
         """Delete the files of a CA if an earlier attempt stored an external one there, whose key file is empty."""
         key_file = self._directory / _path_of(f"pki/{_CA_STEMS[name]}.key", 1)
-        if key_file.exists() and not key_file.read_bytes():
+        if file_status.exists(key_file) and not key_file.read_bytes():
             files.remove(key_file.with_suffix(".crt"))
             files.remove(key_file)
 
@@ -122,7 +122,7 @@ class Pki:
         """Store a secret that was created elsewhere. A different one in its place is renamed to NAME.replaced."""
         path = self._directory / _path_of(name, version)
         encoded = content.encode() if isinstance(content, str) else content
-        if path.exists() and path.read_bytes() != encoded:
+        if file_status.exists(path) and path.read_bytes() != encoded:
             files.set_aside(path, f"{path.name}.replaced")
         self._create_if_missing(_path_of(name, version), lambda: content)
 
@@ -130,7 +130,7 @@ class Pki:
         """Return whether a version of a cluster key is on disk."""
         derived = (SIGNING, "pki/sa.pub")  # these have no file; see `secret`
         names = [name for name in SECRETS[key] if name not in derived]
-        return all((self._directory / _path_of(name, version)).exists() for name in names)
+        return all(file_status.exists(self._directory / _path_of(name, version)) for name in names)
 
     def client_key(self, name: CAName, algorithm: KeyAlgorithm) -> str:
         """Return the key for the coordinator's client certificate from an external CA. Create it if it is missing."""
@@ -200,19 +200,19 @@ class Pki:
     def retire_cluster(self) -> None:
         """Move the cluster's CAs, secrets and snapshots to retired-N after its last host is gone. Deletes nothing."""
         number = 1
-        while (self._directory / f"retired-{number}").exists():
+        while file_status.exists(self._directory / f"retired-{number}"):
             number += 1
         retired = self._directory / f"retired-{number}"
 
         # Keep a copy of the snapshot key with the snapshots, because joining other coordinators replaces the key.
         snapshot_key = self._directory / "pki/snapshots.key"
-        if snapshot_key.exists() and any(self._directory.glob("snapshots/*.tar")):
+        if file_status.exists(snapshot_key) and any(self._directory.glob("snapshots/*.tar")):
             files.make_directory(retired, 0o700)
             files.write(retired / snapshot_key.name, snapshot_key.read_bytes(), 0o600)
 
         for name in ("pki/cluster", "secrets", "snapshots"):
             path = self._directory / name
-            if path.is_dir():
+            if file_status.is_dir(path):
                 files.make_directory(retired, 0o700)
                 os.replace(path, retired / path.name)
                 files.sync_directory(retired)
@@ -247,7 +247,7 @@ class Pki:
         """Return the stored key of the server. Create it if it is missing or damaged."""
         name = f"{_versioned('pki/server', self._fleet_record().version)}.key"
         path = self._directory / name
-        if path.exists() and files.is_torn(path.read_bytes()):
+        if file_status.exists(path) and files.is_torn(path.read_bytes()):
             files.remove(path)  # clients trust the CA, so any key will do
         self._create_if_missing(name, identity.new_key)
         return self._read(name).decode()
@@ -278,7 +278,7 @@ class Pki:
         paths = [_path_of("encryption-config", version) for version in versions]
         for earlier_version in reversed(range(1, min(versions))):
             path = _path_of("encryption-config", earlier_version)
-            if (self._directory / path).exists():
+            if file_status.exists(self._directory / path):
                 paths.append(path)
         keys = []
         for path in paths:
@@ -308,7 +308,7 @@ class Pki:
         """
         self._create_if_missing(f"secrets/store-key-{epoch}", lambda: secrets.token_bytes(32))
         new_identity = self._issue_operator(operator, identity.new_key())
-        if not (self._directory / LOCAL_OPERATOR / "tls.crt").exists():
+        if not file_status.exists(self._directory / LOCAL_OPERATOR / "tls.crt"):
             self.save_local_operator(new_identity)
         return identity.certificate_hash(identity.Identity.load(self._directory / LOCAL_OPERATOR).certificate)
 
@@ -319,7 +319,7 @@ class Pki:
 
     def _local_operator(self) -> identity.Identity | None:
         directory = self._directory / LOCAL_OPERATOR
-        return identity.Identity.load(directory) if (directory / "tls.crt").exists() else None
+        return identity.Identity.load(directory) if file_status.exists(directory / "tls.crt") else None
 
     def next_local_operator(self) -> identity.Identity | None:
         """Return root's identity (see `ensure_ha_keys`) for the next fleet CA, or None if root has none."""
@@ -396,7 +396,7 @@ class Pki:
 
     def _create_if_missing(self, name: str, content: Callable[[], bytes | str]) -> None:
         path = self._directory / name
-        if not path.exists():
+        if not file_status.exists(path):
             files.make_directory(path.parent, 0o700)
             files.write(path, content(), 0o600)
 
@@ -419,7 +419,7 @@ class Pki:
         self, stem: str, common_name: str, algorithm: KeyAlgorithm = "ECDSA-P256", *, from_epoch: bool = False
     ) -> CertificateAuthority:
         """Create a CA if it is missing. A key left by a crash is reused; a certificate without its key is an error."""
-        if not (self._directory / f"{stem}.crt").exists():
+        if not file_status.exists(self._directory / f"{stem}.crt"):
             self._make_key(f"{stem}.key", algorithm)
             ca = CertificateAuthority.from_key(self._read(f"{stem}.key").decode(), common_name, from_epoch=from_epoch)
             self._create_if_missing(f"{stem}.crt", lambda: ca.certificate)

@@ -23,7 +23,7 @@ from pathlib import Path
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model.access import AuditEntry
 from kubefort.model.document import decode, encode
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.state.store import Store
@@ -207,7 +207,7 @@ def local_command(directory: Path, action: str, **details: str) -> Iterator[None
 
     def write(entry: AuditEntry) -> None:
         number = 0 if entry.outcome == "unknown" else 1  # the file of the result sorts after that of the start
-        if directory.is_dir():
+        if file_status.is_dir(directory):
             files.make_directory(directory / SPOOL, 0o700)
             files.write(directory / SPOOL / f"{entry.id}-{number}.json", encode(entry), 0o600)
         syslog.syslog(syslog.LOG_AUTHPRIV | syslog.LOG_NOTICE, _as_json(entry))

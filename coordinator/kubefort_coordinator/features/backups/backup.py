@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.model.settings.cluster import CONTROL_PLANE
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.access import Records
@@ -52,7 +52,7 @@ async def save(directory: Path, file: Path, secret: str) -> str | None:
                 encryption.encrypt_file(plain, encrypted, coordinator.pki.snapshot_key)
                 snapshot = EncryptedSnapshot(record, encrypted)
             except KubefortError as error:
-                would_overwrite_backup = file.exists() and file.stat().st_size > 0
+                would_overwrite_backup = file_status.exists(file) and file.stat().st_size > 0
                 if would_overwrite_backup:  # its etcd data may be newer than the fallback's
                     hint = f"{file} was kept; to save a backup without a new snapshot, choose another file name"
                     raise Refused(error.message, hint) from error
@@ -97,9 +97,9 @@ def write(directory: Path, file: Path, secret: str, snapshot: EncryptedSnapshot 
 
 
 def _require_replaceable(file: Path) -> None:
-    if not file.exists():
+    if not file_status.exists(file):
         return
-    is_empty_or_backup = file.is_file() and (file.stat().st_size == 0 or backup_file.has_backup_format(file))
+    is_empty_or_backup = file_status.is_file(file) and (file.stat().st_size == 0 or backup_file.has_backup_format(file))
     if not is_empty_or_backup:
         raise Refused(f"{file} exists and is not a backup", "choose another file name, or move the existing file")
 
@@ -125,9 +125,9 @@ def restore(state_files: Mapping[str, bytes], directory: Path, address: str) -> 
 
 def _require_no_state(directory: Path) -> None:
     replace_hint = f"to replace it, run `systemctl stop kubefort-coordinator` and `mv {directory} {directory}.old`"
-    if (directory / DATABASE).exists():
+    if file_status.exists(directory / DATABASE):
         raise Refused(f"{directory} already contains coordinator state", replace_hint)
-    if (directory / REPLICA).exists():
+    if file_status.exists(directory / REPLICA):
         hint = f"it is newer than a backup: run `kfctl restore` to use it; {replace_hint}"
         raise Refused(f"{directory} already contains coordinator state", hint)
 
@@ -136,7 +136,7 @@ def _restore_file(directory: Path, name: str, content: bytes) -> None:
     """Write a file from a backup. Set aside an existing file with other content, because it may be a newer key."""
     target = directory / name
     files.make_directory(target.parent, 0o700)
-    if target.is_file() and target.read_bytes() != content:
+    if file_status.is_file(target) and target.read_bytes() != content:
         files.set_aside(target, f"{PurePosixPath(name).name}.replaced")
     files.write(target, content, 0o600)
 
@@ -149,7 +149,7 @@ def roll_back(directory: Path) -> None:
     """
     database = directory / DATABASE
     before_migration = directory / paths.BEFORE_MIGRATION.name
-    if not database.exists() or not before_migration.exists():
+    if not file_status.exists(database) or not file_status.exists(before_migration):
         return
     if not _is_too_new(database):
         return
@@ -186,7 +186,7 @@ def _is_too_new(database: Path) -> bool:
 def _is_rolled_back(directory: Path, upgrade_id: int) -> bool:
     """Return whether the agent's script has begun to roll back a self-upgrade on this host."""
     state_file = directory.parent / paths.self_upgrade(upgrade_id).name / "state"
-    return state_file.exists() and state_file.read_text().startswith(("returning", "returned"))
+    return file_status.exists(state_file) and state_file.read_text().startswith(("returning", "returned"))
 
 
 def _as_restored(

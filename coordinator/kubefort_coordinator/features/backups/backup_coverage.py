@@ -11,7 +11,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.reports.overview import BackupOverview
 from kubefort.model.settings.cluster import HostKubelet
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.desired.render import running_version
@@ -124,7 +124,7 @@ def _read_irreplaceable_keys(directory: Path) -> dict[str, bytes]:
     keys = {}
     for path in (*directory.glob("pki/**/*"), *directory.glob("secrets/**/*"), directory / "s3-credentials"):
         name = path.relative_to(directory).as_posix()
-        if path.is_file() and _is_irreplaceable_key(name):
+        if file_status.is_file(path) and _is_irreplaceable_key(name):
             keys[name] = path.read_bytes()
     return keys
 

@@ -22,7 +22,7 @@ from typing import IO
 from kubefort.errors import InvalidInput, KubefortError, describe
 from kubefort.model import document
 from kubefort.model.operations import restore
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.state.audit import SPOOL
@@ -149,7 +149,7 @@ def decrypt_snapshot(file: Path, target: Path, key: str) -> None:
 def database(directory: Path) -> Path:
     """Return the database of the coordinator in `directory`. Raises KubefortError if there is none."""
     for name in (DATABASE, REPLICA):
-        if (directory / name).exists():
+        if file_status.exists(directory / name):
             return directory / name
     raise KubefortError(f"no coordinator state found in {directory}", "run this command on the coordinator host")
 
@@ -190,7 +190,7 @@ def _read_state_files(directory: Path) -> Iterator[tuple[str, bytes]]:
             continue
         for path in (entry, *entry.rglob("*")):
             relative = path.relative_to(directory)
-            if _EXCLUDED.isdisjoint(relative.parts) and path.is_file():
+            if _EXCLUDED.isdisjoint(relative.parts) and file_status.is_file(path):
                 with contextlib.suppress(FileNotFoundError):
                     yield relative.as_posix(), path.read_bytes()
 

@@ -12,6 +12,7 @@ from kubefort.model.operations.operation import ResetArguments, UpgradeArguments
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview, SnapshotOverview
 from kubefort.model.text import format_names
+from kubefort.system import file_status
 from kubefort.system.paths import SNAPSHOTS
 from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
@@ -123,7 +124,7 @@ async def _require_encrypted_file(coordinator: Coordinator, host: str, record: S
     spec = coordinator.publisher.spec(host)
     if not (spec.is_control_plane and spec.reaches("prepared")):
         raise Refused(f"{spec.node.name} ({spec.node.role}) may not fetch etcd snapshots")
-    if not snapshots.path(coordinator, record).exists():
+    if not file_status.exists(snapshots.path(coordinator, record)):
         missing = f"the file of snapshot {record.name} is missing on this coordinator (another one saved it)"
         coordinator.events.warn_rarely(host, "SnapshotMissing", missing)
         raise Refused(missing)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import SNAPSHOTS
 
 from kubefort_coordinator.core.checks.etcd_members import list_members, member_health
@@ -66,7 +66,7 @@ def listed(state_directory: Path, records: Records) -> list[SnapshotRecord]:
     """
     snapshots = []
     for record in SNAPSHOT_TABLE.all(records):
-        if _path(state_directory, record).exists():
+        if file_status.exists(_path(state_directory, record)):
             snapshots.append(record)
         else:
             snapshots.append(_as_unverified(record))
@@ -270,7 +270,7 @@ async def _encrypt_and_record(coordinator: Coordinator, plain: Path, record: Sna
         state_files = await asyncio.to_thread(backup_file.contents, coordinator.directory, record)
 
     encrypted = _encrypted_path(plain)
-    if not encrypted.exists():  # the import of an encrypted file has put it there
+    if not file_status.exists(encrypted):  # the import of an encrypted file has put it there
         key = coordinator.pki.snapshot_key
         await asyncio.to_thread(_write_encrypted, plain, encrypted, key, state_files, recipients)
     size = encrypted.stat().st_size
@@ -315,7 +315,7 @@ def _write_encrypted(
 async def require_intact(coordinator: Coordinator, record: SnapshotRecord) -> None:
     """Mark a snapshot bad and raise Refused if its file is missing or its checksum has changed."""
     file = path(coordinator, record)
-    if not file.exists():
+    if not file_status.exists(file):
         problem = "missing"
     elif await asyncio.to_thread(files.sha256, file) != record.sha256:
         problem = "damaged: its checksum has changed"
@@ -382,7 +382,7 @@ async def collect(coordinator: Coordinator, host: HostRecord) -> None:
     for snapshot in host.snapshots:
         source = SNAPSHOTS / snapshot.name
         target = directory(coordinator) / snapshot.name
-        if source.exists() and not target.exists():
+        if file_status.exists(source) and not file_status.exists(target):
             require_disk_space(directory(coordinator), snapshot.size, f"keeping the snapshot {snapshot.name}")
             async with workspace(coordinator) as work:
                 await asyncio.to_thread(_copy_durably, source, work / snapshot.name)
@@ -440,7 +440,7 @@ def for_host(coordinator: Coordinator, host: HostRecord) -> tuple[Artifact, ...]
 async def decrypted(coordinator: Coordinator, record: SnapshotRecord) -> AsyncIterator[Path]:
     """Yield the path of a temporary, decrypted copy of a snapshot."""
     source = path(coordinator, record)
-    if not source.exists():
+    if not file_status.exists(source):
         raise KubefortError(f"{source} is missing", how_to_recover(record))
     async with workspace(coordinator) as work:
         key = coordinator.pki.snapshot_key
@@ -507,7 +507,7 @@ async def _protect_existing(coordinator: Coordinator, new: SnapshotRecord) -> No
             f"choose another name, or run `kfctl etcd snapshot delete {new.name}` first",
         )
     file = directory(coordinator) / new.artifact.name
-    is_file_without_record = existing is None and file.exists()
+    is_file_without_record = existing is None and file_status.exists(file)
     if is_file_without_record and await asyncio.to_thread(files.sha256, file) != new.sha256:
         files.set_aside(file, f"{new.name}-replaced{SNAPSHOT_SUFFIX}")
 

@@ -21,7 +21,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.settings.cluster import S3
 from kubefort.model.text import format_names, one_line
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
@@ -182,7 +182,7 @@ async def _upload_missing(coordinator: Coordinator, store: Bucket) -> list[str]:
     for record in snapshots.usable(coordinator):
         file = snapshots.path(coordinator, record)
         # An imported snapshot is left out, because `fetch` would take the last upload for the latest snapshot.
-        if record.imported or not file.exists():
+        if record.imported or not file_status.exists(file):
             continue
         if record.name not in in_store:
             await store.put(file)
@@ -270,7 +270,7 @@ async def download_backup(
     # The receipt is written last, so it shows that an earlier call has finished the download.
     receipt = directory / "found.json"
     target = directory / "backup"
-    if receipt.exists():
+    if file_status.exists(receipt):
         return document.decode(receipt.read_bytes(), LocalBackup, receipt.name)
 
     bucket_name, _, url_path = url.removeprefix("s3://").strip("/").partition("/")

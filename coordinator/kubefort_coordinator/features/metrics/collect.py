@@ -22,7 +22,7 @@ from kubefort.model.reports.fleet import ABSENCES, NO_HOSTS, STATES
 from kubefort.model.reports.health import ClusterHealth
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, EtcdSnapshots
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 from msgspec.structs import replace
 from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
@@ -99,7 +99,7 @@ def process() -> bytes:
 
 def coordinator_samples(directory: Path, server: Server | None, client_expiry: float) -> Iterator[MetricSample]:
     """Yield the samples of this process. `server` is None on a follower."""
-    is_standalone = (directory / paths.DATABASE.name).exists()
+    is_standalone = file_status.exists(directory / paths.DATABASE.name)
     database_name = paths.DATABASE.name if is_standalone else paths.REPLICA.name
     store_bytes = 0
     for name in (database_name, f"{database_name}-wal"):

@@ -12,7 +12,7 @@ from kubefort.errors import Refused, Unavailable
 from kubefort.model.hosts.coordinators import STATUS_PATH, ReplicaStatus
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.pki import identity
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 
 from kubefort_coordinator.core.api.authorization import Caller, check_key, require_role
 from kubefort_coordinator.core.pki.keystore import Pki
@@ -86,8 +86,8 @@ class Trust:
             return
         directory = self._election.directory
         no_copy = Unavailable("the coordinator is starting, or has no copy of the state yet")
-        has_replica = (directory / paths.REPLICA.name).exists()
-        is_standalone = (directory / paths.DATABASE.name).exists()
+        has_replica = file_status.exists(directory / paths.REPLICA.name)
+        is_standalone = file_status.exists(directory / paths.DATABASE.name)
         if not has_replica or is_standalone:
             raise no_copy
         with contextlib.closing(SqliteStore(directory / paths.REPLICA.name)) as store:

@@ -18,7 +18,7 @@ from typing import Protocol
 from kubefort.errors import KubefortError
 from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.model.settings.power import PowerReading
-from kubefort.system import files, log
+from kubefort.system import file_status, files, log
 
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
@@ -152,13 +152,13 @@ class LostQuorum:
     async def _note_no_outage(self) -> None:
         """Create the NO_OUTAGE file if possible."""
         path = self.directory / NO_OUTAGE
-        if not path.exists():
+        if not file_status.exists(path):
             with contextlib.suppress(OSError, KubefortError):
                 await asyncio.to_thread(files.write, path, "", 0o600)
 
     def _is_outage(self, records: Records, local_host: str) -> bool:
         """Return whether etcd worked until this coordinator's host went down."""
-        if self._has_worked or (self.directory / NO_OUTAGE).exists() or not BOOT_ID.exists():
+        if self._has_worked or file_status.exists(self.directory / NO_OUTAGE) or not file_status.exists(BOOT_ID):
             return False
         return outage.has_booted(records, local_host, BOOT_ID.read_text().strip())
 

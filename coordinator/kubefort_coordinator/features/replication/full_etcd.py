@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from kubefort.errors import Unavailable
 from kubefort.model.hosts.coordinators import Coordinators
-from kubefort.system import log, paths
+from kubefort.system import file_status, log, paths
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
@@ -97,7 +97,7 @@ async def _free_space(etcd: EtcdClient, records: Records, config: Coordinators, 
     names_by_address = {host.address: host.name for host in records.control_plane_hosts()}
     this_host = names_by_address.pop(config.address, None)
     free_bytes = {}
-    if this_host is not None and paths.ETCD_DATA.exists():
+    if this_host is not None and file_status.exists(paths.ETCD_DATA):
         usage = await asyncio.to_thread(shutil.disk_usage, paths.ETCD_DATA)
         free_bytes[this_host] = usage.free
     left_to_others = []

@@ -17,7 +17,7 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.hosts import cluster_shutdown, coordinators
 from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.model.text import join_nonempty
-from kubefort.system import files, log, paths
+from kubefort.system import file_status, files, log, paths
 from kubefort.system.sd_notify import notify
 
 from kubefort_coordinator.core.context import Coordinator
@@ -80,14 +80,14 @@ class LeaderElection:
 
     async def run(self) -> None:
         """Run until cancelled. Raises KubefortError if a standalone coordinator cannot continue."""
-        if (self.directory / paths.FORCE_TAKEOVER.name).exists():
+        if file_status.exists(self.directory / paths.FORCE_TAKEOVER.name):
             notify("READY=1")  # asking hosts that are lost takes a while
         snapshots.clear(self.directory)  # a leader that was killed may never lead again
         roll_back(self.directory)
         self._take_over_if_forced()
         while True:
             config = coordinators.load(self.config)
-            if (self.directory / paths.DATABASE.name).exists():
+            if file_status.exists(self.directory / paths.DATABASE.name):
                 await self._run_standalone()
             elif config is not None:
                 await self._run_as_replica(config)
@@ -117,9 +117,9 @@ class LeaderElection:
     def _take_over_if_forced(self) -> None:
         """If an operator forced a takeover, continue standalone from the last replicated state, as after a restore."""
         marker = self.directory / paths.FORCE_TAKEOVER.name
-        if not marker.exists():
+        if not file_status.exists(marker):
             return
-        if not (self.directory / paths.DATABASE.name).exists():
+        if not file_status.exists(self.directory / paths.DATABASE.name):
             try:
                 self._prepare_takeover()
             except Refused as error:

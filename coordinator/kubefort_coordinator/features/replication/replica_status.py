@@ -5,7 +5,7 @@ from pathlib import Path
 
 from kubefort.model.document import decode
 from kubefort.model.hosts.coordinators import ReplicaStatus
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.replication.etcd_store import HEAD, PREFIX, Head
@@ -27,7 +27,7 @@ def describe(
         position=(cluster.term, cluster.store_epoch, head.last),
         keep_off=tuple(host.name for host in control_planes if host.power.before_restore or not host.key_hashes),
         sees_leader=sees_leader,
-        taking_over=(directory / paths.FORCE_TAKEOVER.name).exists(),
+        taking_over=file_status.exists(directory / paths.FORCE_TAKEOVER.name),
         host=next((host.name for host in control_planes if host.address == own_address), ""),
         etcd_free_mib=_etcd_free_mib(),
     )

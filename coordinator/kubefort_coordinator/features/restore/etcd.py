@@ -14,6 +14,7 @@ from kubefort.model.hosts.spec import EtcdMembership, EtcdRestore, RestoreCheck
 from kubefort.model.operations.etcd_operation import STOP_PHASE, RestoreArguments
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
+from kubefort.system import file_status
 
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.checks.etcd_members import peer_url
@@ -469,7 +470,7 @@ def check(arguments: RestoreArguments, coordinator: Coordinator) -> None:
 
 def check_snapshot(snapshot: SnapshotRecord, coordinator: Coordinator) -> None:
     """Raise Refused unless the snapshot is at hand and verified, and the coordinator has the keys of its Secrets."""
-    if not snapshots.path(coordinator, snapshot).exists():
+    if not file_status.exists(snapshots.path(coordinator, snapshot)):
         raise Refused(
             f"the file of snapshot {snapshot.name} is not on the coordinator's host", snapshots.how_to_recover(snapshot)
         )
