@@ -79,17 +79,13 @@ class Figure:
 
 @dataclass(frozen=True)
 class Row:
-    """`kubeadm` is its figure, or a text if it has none. A row with a `short` title is in the README too.
-
-    `unrecorded` is shown as Kubefort's result until `make bench-release` has recorded the benchmark.
-    """
+    """`kubeadm` is its figure, or a text if it has none. A row with a `short` title is in the README too."""
 
     benchmark: str
     title: str
     figures: tuple[Figure, ...]
     kubeadm: Figure | str = ""
     short: str = ""
-    unrecorded: str = NOT_MEASURED
 
 
 ROWS = (
@@ -196,17 +192,12 @@ ROWS = (
             Figure("failed_rollbacks", goal=0),
             Figure("zone_violations", goal=0),
         ),
-        unrecorded=(
-            "0; 1; 0; 0; 0; 0, on an earlier build (2027-01-05). Two clusters were repeated, after a fix of the drain "
-            "(1 needless stop) and one of the judge (2 emptied workloads)"
-        ),
     ),
     Row(
         "rollouts",
         "In generated rollouts: share of plans that were false alarms; other faults; "
         "clusters that did not run to their end",
         (Figure("false_alarms", goal=MAX_FALSE_ALARMS), Figure("other_faults", goal=0), Figure("unjudged", goal=0)),
-        unrecorded="0.1 (40 plans), on that build and with those repeats. The other two were not recorded",
     ),
 )
 
@@ -239,7 +230,7 @@ def _state(recorded: dict[str, Measurement], product: str) -> str:
 def _cells(row: Row, measurement: Measurement | None, *, mark: bool) -> tuple[str, str]:
     """Return Kubefort's result and kubeadm's. With `mark`, say which figures have missed their goals."""
     if measurement is None:
-        return row.unrecorded, ""
+        return NOT_MEASURED, ""
     found = values(measurement.line)
     texts = (
         f"**{one.text(found)}, missed**" if mark and one.is_missed(found) else one.text(found) for one in row.figures
