@@ -27,7 +27,7 @@ ASSUMPTIONS = {
     ),
     "blackout": (
         "The three hosts sync their disks before each cut, and Kubefort's slowest run mode counts. "
-        "kubeadm's time varies by a factor of two, and Kubefort is about level with its good starts."
+        "kubeadm's time varies by a factor of two, and Kubefort's depends on the speed of the CPU."
     ),
     "bootstrap": (
         "Binaries and images are already on the hosts. Only Kubefort's time includes the preparation of the hosts. "
