@@ -43,8 +43,8 @@ ASSUMPTIONS = {
     "tenant": "The attacks are bounded, and run under Pod Security's `baseline` on a cluster of two hosts.",
     "rollouts": (
         "The control plane is real, but agents and kubelets are [simulated](measured-method.md#generated-rollouts), "
-        "and timeouts are shortened to match. All clusters come from one seed. Two runs on an earlier build missed "
-        "goals, in one cluster at least through a fault of the judge, which was then corrected."
+        "and timeouts are shortened to match. All clusters come from one seed. Two runs on an earlier build counted "
+        "faults, in one cluster at least through an error of the judge, which was then corrected."
     ),
 }
 """What a reader must know about each headline benchmark to judge its figures."""
