@@ -1,7 +1,7 @@
 all:
   vars:
     # The package on this machine. Set another one for hosts of another architecture, or for those that use .rpm.
-    kubefort_package: dist/kubefort_0.1.0_amd64.deb
+    kubefort_package: dist/kubefort_0.2.0_amd64.deb
     # The control-plane host that creates the cluster and the tokens.
     kubefort_first_host: cp1
     kubefort_init_flags: [--vip, 10.0.0.100]
