@@ -25,6 +25,7 @@ from functools import partial
 import msgspec
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
+from kubefort import __version__
 from kubefort.model.hosts.status import Check, Facts, NodeStatus
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
@@ -185,7 +186,7 @@ class Attacks:
         await self._session("worker_forged_statuses", [framed(each.SerializeToString()) for each in requests])
 
     async def _session(self, name: str, messages: list[bytes]) -> None:
-        hello = wire.Hello(version="0.1.0", protocol=1, time=time.time())
+        hello = wire.Hello(version=__version__, protocol=1, time=time.time())
         async with self._worker() as client:
             stream = client.open(CONNECT)
             await client.send(stream, framed(wire.ConnectRequest(hello=hello).SerializeToString()))

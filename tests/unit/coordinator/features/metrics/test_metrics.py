@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from kubefort import __version__
 from kubefort.model.hosts.status import CertificateState, Check, Condition, NodeStatus, ServiceAddressStatus
 from kubefort.model.network.service_addresses import ServiceAddress
 from kubefort.model.operations.operation import OperationState, PhaseState
@@ -48,7 +49,7 @@ def report(coordinator: Coordinator, name: str, **changes: Any) -> None:
         coordinator.records.require_host(name).facts,
         conditions=(Condition("kubelet", True), Condition("kube-proxy", True)),
         certificates=(CertificateState("ca", "", "", 0, 9000), CertificateState("kubelet", "", "", 0, 5000)),
-        version="0.1.0",
+        version=__version__,
     )
     coordinator.sessions.status(name, replace(status, **changes))
 
