@@ -83,6 +83,9 @@ contents:
     dst: /usr/share/kubefort/agent.yaml
     file_info: {mode: 0644}
   # What a message or a step names is not in /usr/share/doc, which minimal images exclude (path-exclude, nodocs).
+  - src: CHANGELOG.md
+    dst: /usr/share/kubefort/CHANGELOG.md
+    file_info: {mode: 0644}
   - src: docs/tasks/adopt-kubeadm.md
     dst: /usr/share/kubefort/adopt-kubeadm.md
     file_info: {mode: 0644}
