@@ -1,7 +1,7 @@
 """What operators type out of habit from kubectl, kubeadm, talosctl, k0s and systemctl, and what kfctl calls it.
 
 `kfctl.cli.suggestions` reads these tables. Most guesses need no row: it also finds typos, plurals, words in another
-order, and a command without its group.
+order, and a command without its group. What kfctl itself used to accept is in `kubefort.migrations.removed_names`.
 """
 
 SYNONYMS = {

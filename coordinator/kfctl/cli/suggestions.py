@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 import click
+from kubefort.migrations import removed_names
 
 from kfctl.cli import guesses
 
@@ -22,8 +23,12 @@ def path_of(ctx: click.Context) -> list[str]:
 
 def for_command(ctx: click.Context, arguments: Sequence[str]) -> str:
     """Return advice for arguments whose first word is not a command of the context's group."""
-    commands = dict(_all_commands(ctx.find_root()))
     group = path_of(ctx)
+    command = " ".join([*group, *arguments[:1]])
+    if command in removed_names.COMMANDS:
+        return _upgrade_step(f"The command {command!r}", removed_names.COMMANDS[command])
+
+    commands = dict(_all_commands(ctx.find_root()))
     typed = [argument for argument in arguments if not argument.startswith("-")]
     vocabulary = _vocabulary(commands)
     words = [_standard_word(word) for word in group]
@@ -72,6 +77,8 @@ def for_subcommand_of_plain_command(ctx: click.Context, word: str) -> str | None
 def for_option(ctx: click.Context, flag: str) -> str:
     """Return advice for an option that the context's command lacks."""
     command = " ".join(path_of(ctx))
+    if (command, flag) in removed_names.OPTIONS:
+        return _upgrade_step(f"The option {flag}", removed_names.OPTIONS[command, flag])
     advice = guesses.OPTION_ADVICE.get(f"{command} {flag}".strip())
     if advice is not None:
         return advice
@@ -93,6 +100,16 @@ def for_option(ctx: click.Context, flag: str) -> str:
     if isinstance(ctx.command, click.Group):
         return f"Put options after the command. To list the commands, run `{ctx.command_path} --help`."
     return _for_argument_given_as_option(ctx, flag) or f"To list the options, run `{ctx.command_path} --help`."
+
+
+def for_old_arguments(ctx: click.Context) -> str:
+    """Return the upgrade step for the arguments that the context's command used to take."""
+    old = removed_names.ARGUMENTS[" ".join(path_of(ctx))]
+    return _upgrade_step(f"The form {old.usage}", old.step)
+
+
+def _upgrade_step(subject: str, step: str) -> str:
+    return f"{subject} was removed; {step}.\nSee {removed_names.WHERE_TO_READ}."
 
 
 def _for_argument_given_as_option(ctx: click.Context, flag: str) -> str | None:

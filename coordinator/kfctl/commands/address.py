@@ -19,6 +19,7 @@ from kfctl.cli.options import (
 from kfctl.cli.rollout_options import rollout_options
 lazy from kfctl.actions.hosts.reconnect import reconnect as reconnect_agent
 lazy from kfctl.actions.hosts.set_address import set_all, set_named
+lazy from kfctl.cli import suggestions
 
 
 @click.group()
@@ -29,7 +30,12 @@ def command() -> None:
     """
 
 
-def _parse_host_addresses(_: click.Context, __: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+def _parse_host_addresses(ctx: click.Context, _: click.Parameter, values: tuple[str, ...]) -> dict[str, str]:
+    is_old_form = len(values) == 2 and not any("=" in value for value in values)
+    if is_old_form:
+        advice = suggestions.for_old_arguments(ctx)
+        raise click.BadParameter(f'"{" ".join(values)}" is not of the form HOST=ADDRESS\n\n{advice}')
+
     addresses = {}
     for value in values:
         host, separator, address = value.partition("=")

@@ -1,7 +1,7 @@
 """Check plain data against a document type and report every error with its path (msgspec stops at the first)."""
 
 import difflib
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Any
 
 import msgspec
@@ -9,6 +9,7 @@ from msgspec import inspect
 
 from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import child
+from kubefort.migrations import removed_names
 
 _TYPE_NAMES: dict[type, str] = {
     str: "a string",
@@ -115,6 +116,17 @@ def _union_problems(data: Any, kind: inspect.UnionType, path: str) -> Iterator[C
     yield from _value_problems(data, meant, path)
 
 
+def _unknown_key_error(key: str, value: Any, path: str, valid_keys: Collection[str]) -> ConfigProblem:
+    """Return an error with the upgrade step of a removed field or, for any other key, with what may be meant."""
+    steps = removed_names.FIELDS.get(path)
+    if steps is not None:
+        step = steps.if_set if value else steps.if_empty
+        return ConfigProblem(path, f"this field was removed; {step} (see {removed_names.WHERE_TO_READ})", at_key=True)
+    similar = difflib.get_close_matches(key, valid_keys, n=1, cutoff=0.6)
+    hint = f"did you mean {similar[0]}?" if similar else f"valid keys: {', '.join(valid_keys)}"
+    return ConfigProblem(path, f"unknown key; {hint}", at_key=True)
+
+
 def _struct_problems(data: Any, kind: inspect.StructType, path: str) -> Iterator[ConfigProblem]:
     if not isinstance(data, dict):
         yield _type_error(data, path, _TYPE_NAMES[dict])
@@ -123,9 +135,7 @@ def _struct_problems(data: Any, kind: inspect.StructType, path: str) -> Iterator
     for key, value in data.items():
         field = fields.get(key)
         if field is None:
-            similar = difflib.get_close_matches(key, fields, n=1, cutoff=0.6)
-            hint = f"; did you mean {similar[0]}?" if similar else f"; valid keys: {', '.join(fields)}"
-            yield ConfigProblem(child(path, key), f"unknown key{hint}", at_key=True)
+            yield _unknown_key_error(key, value, child(path, key), fields)
         else:
             yield from _value_problems(value, field.type, child(path, key))
     for name, field in fields.items():
