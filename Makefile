@@ -81,8 +81,8 @@ generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, reference page
 	@$(PYTHON) -m tests.tools.bench_tables
 
 .PHONY: schema-baseline
-schema-baseline: $(READY) ## Accept the current documents and .proto files as the compatibility baseline
-	@$(PYTHON) packaging/schemas.py reset-baseline
+schema-baseline: $(READY) ## Copy the last release's schemas from git, as the baseline that make lint compares with
+	@$(PYTHON) packaging/schemas.py baseline
 
 .PHONY: pins
 pins: $(READY) ## Record the hashes of the versions in packaging/requirements.txt in packaging/wheels.txt

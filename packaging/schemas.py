@@ -1,14 +1,18 @@
 """Maintain proto/schemas/: a JSON Schema for every document that Kubefort sends or stores, and their baseline.
 
-python packaging/schemas.py generate        write the schemas (`make generate`)
-python packaging/schemas.py check           fail if they are stale, or incompatible with the baseline (`make lint`)
-python packaging/schemas.py reset-baseline  accept the current schemas and .proto files (`make schema-baseline`)
+python packaging/schemas.py generate  write the schemas (`make generate`)
+python packaging/schemas.py check     fail if they are stale, or break with the last release (`make lint`)
+python packaging/schemas.py baseline  copy the last release's schemas and .proto files from git (`make schema-baseline`)
 """
 
 import argparse
+import io
 import json
 import subprocess
 import sys
+import tarfile
+import tempfile
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +21,7 @@ from kfctl.actions.access.operators import Grant
 from kfctl.api.credentials import Operator
 from kubefort import disks
 from kubefort.config.loader import ClusterFile
+from kubefort.migrations import chain, last_release
 from kubefort.model.access import AuditEntry
 from kubefort.model.hosts import connectivity
 from kubefort.model.hosts.cluster_shutdown import Countdown
@@ -55,7 +60,7 @@ from kubefort_coordinator.features.power.outage import BootRecord
 from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.features.replication.etcd_store import Change, Head
 
-from schema_compat import Schema, incompatibilities
+from schema_compat import Incompatibility, Schema, incompatibilities
 
 PROTO = Path(__file__).resolve().parents[1] / "proto"
 SCHEMAS = PROTO / "schemas"
@@ -137,6 +142,12 @@ DOCUMENTS: dict[str, Any] = {
 }
 """File name below proto/schemas/, without ".json" → type. Types nested in these need no entry."""
 
+READ_BY_AGENTS = (
+    *("wire/node-spec", "wire/route-update", "wire/upgrade", "wire/connectivity-request", "wire/log-query"),
+    *("files/agent-", "files/disk-record", "files/coordinators", "files/operator-credentials", "vip/"),
+)
+"""Prefixes of the documents that a host of the last release gets, or finds on its disk after a rollback."""
+
 
 def schema_of(kind: Any) -> Schema:
     """Return a type's JSON Schema without the docstrings, so that rewording them does not change it."""
@@ -174,21 +185,64 @@ def generate(directory: Path, schemas: dict[str, Schema]) -> None:
             path.write_text(content)
 
 
-def reset_baseline(directory: Path, schemas: dict[str, Schema], proto: Path) -> None:
-    """Make `schemas` and the .proto files below `proto` the baseline that later changes must be compatible with."""
-    generate(directory, schemas)
-    (directory / BASELINE).parent.mkdir(exist_ok=True)
-    lines = (f"{json.dumps(name)}: {json.dumps(schemas[name], sort_keys=True)}" for name in sorted(schemas))
-    (directory / BASELINE).write_text("{\n" + ",\n".join(lines) + "\n}\n")
-    if error := _buf("build", str(proto), "--exclude-source-info", "--output", str(directory / PROTO_BASELINE)):
-        sys.exit(error)
+def write_baseline(directory: Path, repository: Path, commit: str) -> None:
+    """Make the schemas and .proto files of a commit the baseline. The working tree can never become the baseline."""
+    archive = subprocess.run(["git", "-C", repository, "archive", commit, "proto"], stdout=subprocess.PIPE, check=True)
+    with tempfile.TemporaryDirectory() as temporary, tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extractall(temporary, filter="data")
+        proto = Path(temporary, "proto")
+        lines = []
+        for path in sorted(proto.glob("schemas/*/*.json")):
+            if path.parent.name != "baseline":
+                schema = json.dumps(json.loads(path.read_text()), sort_keys=True)
+                lines.append(f'"{path.parent.name}/{path.stem}": {schema}')
+        (directory / BASELINE).parent.mkdir(parents=True, exist_ok=True)
+        (directory / BASELINE).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        if error := _buf("build", str(proto), "--exclude-source-info", "--output", str(directory / PROTO_BASELINE)):
+            sys.exit(error)
 
 
-def breaking_changes(directory: Path, schemas: dict[str, Schema], proto: Path) -> list[str]:
-    """Return one line for each change to `schemas` or to the .proto files that is incompatible with the baseline."""
-    found = incompatibilities(json.loads((directory / BASELINE).read_text()), schemas)
-    lines = [f"{each.path}: {each.reason} {each.detail}".strip() for each in found]
-    return lines + _buf("breaking", str(proto), "--against", str(directory / PROTO_BASELINE)).splitlines()
+def unmigrated(baseline: dict[str, Schema], schemas: dict[str, Schema], converted: Collection[str]) -> list[str]:
+    """Return a line for each change that makes a document of the last release unreadable, unless it is `converted`."""
+    return [_line(change) for change in incompatibilities(baseline, schemas) if change.path not in converted]
+
+
+def unknown_to_agent(baseline: dict[str, Schema], schemas: dict[str, Schema], withheld: Collection[str]) -> list[str]:
+    """Return a line for each thing that the last release's agent may get and cannot read, unless it is `withheld`."""
+    for_agent = {name: schemas[name] for name in baseline if name in schemas and name.startswith(READ_BY_AGENTS)}
+    changes = incompatibilities(for_agent, baseline)
+    return [f"{change.path}: is new" for change in changes if change.path not in withheld]
+
+
+def _line(change: Incompatibility) -> str:
+    return f"{change.path}: {change.reason} {change.detail}".strip()
+
+
+def proto_changes(directory: Path, proto: Path) -> list[str]:
+    """Return a line for each change to the .proto files that is incompatible with the baseline."""
+    return _buf("breaking", str(proto), "--against", str(directory / PROTO_BASELINE)).splitlines()
+
+
+def problems(schemas: dict[str, Schema]) -> list[str]:
+    """Return the lines of a report on all that is wrong with `schemas`. It is empty if nothing is."""
+    baseline = json.loads((SCHEMAS / BASELINE).read_text())
+    converted = {path for migration in chain.MIGRATIONS[last_release.FORMAT :] for path in migration.CONVERTS}
+    release = f"Kubefort {last_release.VERSION}"
+    sections = {
+        f"These changes break with {release}. Convert each in a migration, and list it in CONVERTS there:": unmigrated(
+            baseline, schemas, converted
+        ),
+        f"The agent of {release} cannot read these. List each in UNKNOWN in last_release.py:": unknown_to_agent(
+            baseline, schemas, last_release.UNKNOWN
+        ),
+        f"These changes to .proto files break with {release}. Undo them:": proto_changes(SCHEMAS, PROTO),
+        "These schemas are out of date. Run `make generate`:": list(map(str, stale_files(SCHEMAS, schemas))),
+    }
+    report = []
+    for heading, lines in sections.items():
+        if lines:
+            report += [heading, *(f"  {line}" for line in lines)]
+    return report
 
 
 def _buf(*arguments: str) -> str:
@@ -200,18 +254,15 @@ def _buf(*arguments: str) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("command", choices=("generate", "check", "reset-baseline"))
+    parser.add_argument("command", choices=("generate", "check", "baseline"))
     command = parser.parse_args().command
     schemas = {name: schema_of(kind) for name, kind in DOCUMENTS.items()}
     if command == "generate":
         generate(SCHEMAS, schemas)
-    elif command == "reset-baseline":
-        reset_baseline(SCHEMAS, schemas, PROTO)
-    elif breaking := breaking_changes(SCHEMAS, schemas, PROTO):
-        hint = 'Undo them, or see "Change a document or a .proto file" in CONTRIBUTING.md.'
-        sys.exit("\n  ".join(["These changes are incompatible with proto/schemas/baseline:", *breaking]) + f"\n{hint}")
-    elif stale := stale_files(SCHEMAS, schemas):
-        sys.exit("\n  ".join(["These schemas are out of date. Run `make generate`.", *map(str, stale)]))
+    elif command == "baseline":
+        write_baseline(SCHEMAS, PROTO.parent, last_release.COMMIT)
+    elif report := problems(schemas):
+        sys.exit("\n".join([*report, 'See "Change a document or a .proto file" in CONTRIBUTING.md.']))
 
 
 if __name__ == "__main__":

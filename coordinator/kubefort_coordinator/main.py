@@ -12,6 +12,8 @@ from pathlib import Path
 
 from kubefort.system import file_status
 
+from kubefort_coordinator.core.state.records import opening
+
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
@@ -33,7 +35,6 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
@@ -232,7 +233,7 @@ def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
     with contextlib.closing(SqliteStore(state_dir / paths.REPLICA.name)) as store:
         return tuple(
             msgspec.convert(snapshot, SnapshotOverview, from_attributes=True)
-            for snapshot in snapshots.listed(state_dir, Records(store))
+            for snapshot in snapshots.listed(state_dir, opening.read_only(store))
         )
 
 

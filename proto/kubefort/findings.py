@@ -534,6 +534,13 @@ VERSION_MISMATCH = declare(
     "the agent runs a different Kubefort version",
     by_hand("install the same version on both hosts"),
 )
+NEW_DEFAULTS_PENDING = declare("NewDefaultsPending", "warning", "a newer default is not in force yet")
+OPERATION_UNREADABLE = declare(
+    "OperationUnreadable",
+    "warning",
+    "the record of an operation that succeeded cannot be read, so the history omits it",
+    by_hand("the cluster needs no repair; report this as a bug in Kubefort"),
+)
 REBOOT_REQUIRED = declare(
     "RebootRequired", "warning", "a reboot is required", fixes.kfctl("node", "reboot", "--all", "--if-required")
 )

@@ -3,15 +3,13 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import click
 import grpc
 import grpc.aio
 import msgspec
-from kubefort import __version__
 from kubefort.diagnosis import host_rows
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import bounds, document
@@ -26,7 +24,6 @@ from kubefort.model.reports import fleet
 from kubefort.model.reports.etcd_status import EtcdStatus
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.power import PowerReading
-from kubefort.model.text import printable
 from kubefort.pki import identity
 from kubefort.pki.enrolment_state import unless_clock_is_wrong
 from kubefort.v1 import control_pb2 as wire
@@ -34,7 +31,7 @@ from kubefort.v1 import fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 
-from kfctl.api import credentials, renewal
+from kfctl.api import credentials, renewal, version_skew
 from kfctl.api.credentials import Operator
 from kfctl.cli.options import run
 
@@ -44,8 +41,6 @@ START_TIMEOUT_S = 90.0
 COPY_TIMEOUT_S = 900.0
 TRUST_TIMEOUT_S = 5.0
 FLEET_CA_ROTATION = "rotate-fleet-ca"
-_WARNED_ABOUT_VERSION = "kfctl.warned_about_version"
-_MAX_VERSION_LENGTH = 64
 _MAX_NAMES_PER_REQUEST = 1000
 _MAX_AUDIT_ENTRIES_PER_PAGE = 1000
 _LOG_BATCH_LIMIT = bounds.Limit(items=1 << 16)
@@ -98,28 +93,12 @@ def _lists_several_coordinators(address: str) -> bool:
     return "," in address
 
 
-def _warn_about_other_version(coordinator_version: str) -> None:
-    """Warn if the coordinator's version is known and is not kfctl's. A command that connects again warns only once."""
-    if not coordinator_version or coordinator_version == __version__:
-        return
-    command = click.get_current_context(silent=True)
-    if command is not None:
-        if command.meta.get(_WARNED_ABOUT_VERSION):
-            return
-        command.meta[_WARNED_ABOUT_VERSION] = True
-    version = printable(coordinator_version, _MAX_VERSION_LENGTH)
-    click.echo(
-        f"warning: kfctl has version {__version__}, but the coordinator has {version}; "
-        f"if a command fails or its output is incomplete, install kfctl {version}",
-        err=True,
-    )
-
-
 class Client:
     """A connection to the coordinator; an asynchronous context manager. `config` is the file that holds `operator`."""
 
     def __init__(self, operator: Operator, config: Path | None = None, *, redact: bool = False) -> None:
         self._config = config
+        self._coordinator_version = ""  # until it has answered
         self._metadata = (support.REDACT,) if redact else ()
         self._open(operator)
 
@@ -140,7 +119,19 @@ class Client:
         try:
             yield
         except grpc.aio.AioRpcError as error:
-            raise as_user_error(error, self.address) from error
+            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                problem = "does not support this command"
+                raise version_skew.misunderstanding(problem, self._coordinator_version) from error
+            raise version_skew.explained(as_user_error(error, self.address), self._coordinator_version) from error
+
+    def _decode[T](self, data: bytes, kind: type[T], what: str) -> T:
+        try:
+            return document.decode_response(data, kind, what)
+        except document.Undecodable as error:
+            raise version_skew.explained(error, self._coordinator_version) from error
+
+    def _decode_operation(self, data: bytes) -> OperationState:
+        return self._decode(data, OperationState, "the coordinator's operation")
 
     async def _call[R, T](
         self, rpc: grpc.aio.UnaryUnaryMultiCallable[R, T], request: R, timeout: float | None = None, **options: Any
@@ -182,7 +173,8 @@ class Client:
             )
         except grpc.aio.AioRpcError:
             return None  # the command itself reports why the coordinator cannot be used
-        _warn_about_other_version(answer.version)
+        self._coordinator_version = answer.version
+        version_skew.warn(answer.version)
         return answer
 
     async def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
@@ -211,9 +203,9 @@ class Client:
         self, query: fleet.HostQuery, request: wire.GetOverviewRequest
     ) -> tuple[Overview, list[str]]:
         """Return one response, and the names of the selected hosts that it leaves out."""
-        request.query = document.encode(query)
+        request.query = document.encode_request(query)
         answer = await self._call(self._stub.GetOverview, request, metadata=self._metadata)
-        return document.decode_response(answer.overview, Overview, "the coordinator's overview"), list(answer.remaining)
+        return self._decode(answer.overview, Overview, "the coordinator's overview"), list(answer.remaining)
 
     async def checked_overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS, *, thorough: bool = False) -> Overview:
         """Return the overview after the coordinator has checked hosts, nodes and add-ons. `health` is never None.
@@ -224,38 +216,38 @@ class Client:
 
     async def etcd_status(self) -> EtcdStatus:
         answer = await self._call(self._stub.GetEtcdStatus, wire.GetEtcdStatusRequest())
-        return document.decode_response(answer.status, EtcdStatus, "the status of etcd")
+        return self._decode(answer.status, EtcdStatus, "the status of etcd")
 
     async def power(self, host: str) -> PowerReading:
         answer = await self._call(self._stub.GetPower, wire.GetPowerRequest(name=host), timeout=START_TIMEOUT_S)
-        return document.decode_response(answer.reading, PowerReading, "the power state")
+        return self._decode(answer.reading, PowerReading, "the power state")
 
     async def start(self, kind: str, arguments: Document, *, dry_run: bool = False) -> OperationState:
         """Start an operation or, with `dry_run`, only plan it."""
-        request = wire.StartOperationRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
+        request = wire.StartOperationRequest(kind=kind, arguments=document.encode_request(arguments), dry_run=dry_run)
         answer = await self._call(self._stub.StartOperation, request, timeout=START_TIMEOUT_S)
-        return _decode_operation(answer.operation)
+        return self._decode_operation(answer.operation)
 
     async def start_plan(self, kind: str, arguments: Document, *, dry_run: bool = False) -> Plan:
         """Ask the coordinator to plan a request that needs several operations and, unless `dry_run`, to queue them."""
-        request = wire.StartPlanRequest(kind=kind, arguments=document.encode(arguments), dry_run=dry_run)
+        request = wire.StartPlanRequest(kind=kind, arguments=document.encode_request(arguments), dry_run=dry_run)
         answer = await self._call(self._stub.StartPlan, request, timeout=START_TIMEOUT_S)
-        return document.decode_response(answer.plan, Plan, "the coordinator's plan")
+        return self._decode(answer.plan, Plan, "the coordinator's plan")
 
     async def abort(self, id: str) -> OperationState:
         answer = await self._call(self._stub.AbortOperation, wire.AbortOperationRequest(id=id))
-        return _decode_operation(answer.operation)
+        return self._decode_operation(answer.operation)
 
     async def pause(self, id: str) -> OperationState:
         """Pause an operation after its current phase."""
         request = wire.AbortOperationRequest(id=id, pause=True)
-        return _decode_operation((await self._call(self._stub.AbortOperation, request)).operation)
+        return self._decode_operation((await self._call(self._stub.AbortOperation, request)).operation)
 
     async def resume(self, id: str, ignored: tuple[str, ...] = (), workloads: tuple[str, ...] = ()) -> OperationState:
         """Resume an operation. If `ignored` is not empty, it replaces the list of ignored preflight checks."""
         request = wire.ResumeOperationRequest(id=id, ignored_checks=ignored, ignored_workloads=workloads)
         answer = await self._call(self._stub.ResumeOperation, request)
-        return _decode_operation(answer.operation)
+        return self._decode_operation(answer.operation)
 
     async def operation(self, id: str) -> OperationState:
         """Return an operation with all its phases. The overview has only a summary of one that has many."""
@@ -263,7 +255,7 @@ class Client:
         with self._user_errors():
             answers = self._stub.WatchOperation(request, timeout=REQUEST_TIMEOUT_S)
             (answer,) = [answer async for answer in answers]
-        return _decode_operation(answer.operation)
+        return self._decode_operation(answer.operation)
 
     async def with_all_phases(self, state: OperationState) -> OperationState:
         """Return an operation of the overview with all its phases."""
@@ -280,7 +272,9 @@ class Client:
                 watched_channel = self._channel
                 previous_phases: tuple[PhaseState, ...] = ()
                 async for answer in self._stub.WatchOperation(request):
-                    state = _decode_update(answer, previous_phases)
+                    state = _with_all_phases(
+                        self._decode_operation(answer.operation), answer.positions, previous_phases
+                    )
                     previous_phases = state.phases
                     if state.kind == FLEET_CA_ROTATION:
                         await self.follow_fleet_ca()
@@ -297,18 +291,18 @@ class Client:
         request = wire.ShutDownClusterRequest(seconds=total_s, left_s=left_s, dry_run=dry_run)
         with self._user_errors():
             async for answer in self._stub.ShutDownCluster(request, timeout=total_s):
-                yield _decode_operation(answer.operation)
+                yield self._decode_operation(answer.operation)
 
     async def events(self, host: str, *, follow: bool) -> AsyncIterator[Event]:
         """Yield the events of `host`, or of all hosts if it is empty. With `follow`, go on with new events."""
         request = wire.WatchEventsRequest(host=host, follow=follow)
         with self._user_errors():
             async for answer in self._stub.WatchEvents(request, metadata=self._metadata):
-                yield document.decode_response(answer.event, Event, "an event")
+                yield self._decode(answer.event, Event, "an event")
 
     async def log(self, host: str, query: LogQuery) -> AsyncIterator[tuple[LogLine, ...]]:
         """Yield a component's log lines in batches."""
-        request = wire.ReadLogRequest(host=host, query=document.encode(query))
+        request = wire.ReadLogRequest(host=host, query=document.encode_request(query))
         with self._user_errors():
             async for answer in self._stub.ReadLog(request):
                 lines = bounds.decode(
@@ -364,7 +358,7 @@ class Client:
     async def cluster_file(self) -> document.Object:
         """Return the running cluster as a cluster.yaml, with references in place of secrets."""
         answer = await self._call(self._stub.GetClusterFile, wire.GetClusterFileRequest())
-        return document.decode_response(answer.file, document.Object, "the coordinator's cluster.yaml")
+        return self._decode(answer.file, document.Object, "the coordinator's cluster.yaml")
 
     async def store_files(self, contents: Mapping[str, bytes], *, dry_run: bool = False) -> dict[str, str]:
         """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.settings.host_files)."""
@@ -404,7 +398,7 @@ class Client:
             page_size = min(limit - len(newest_first), _MAX_AUDIT_ENTRIES_PER_PAGE) if limit else 0
             request = wire.ReadAuditRequest(user=user, since=since, limit=page_size, page=page_token)
             answer = await self._call(self._stub.ReadAudit, request, metadata=self._metadata)
-            newest_first += document.decode_response(answer.entries, list[AuditEntry], "the audit log")
+            newest_first += self._decode(answer.entries, list[AuditEntry], "the audit log")
             page_token = answer.next_page
             has_older_entries = bool(page_token)
             has_enough = limit > 0 and len(newest_first) >= limit
@@ -432,16 +426,13 @@ class Client:
         return await self._call(self._stub.IssueKubeconfig, request)
 
 
-def _decode_operation(data: bytes) -> OperationState:
-    return document.decode_response(data, OperationState, "the coordinator's operation")
-
-
-def _decode_update(answer: wire.WatchOperationResponse, previous_phases: tuple[PhaseState, ...]) -> OperationState:
+def _with_all_phases(
+    state: OperationState, positions: Sequence[int], previous_phases: tuple[PhaseState, ...]
+) -> OperationState:
     """Return the state with all its phases. An answer with `positions` has only the phases that changed there."""
-    state = _decode_operation(answer.operation)
-    if not answer.positions:
+    if not positions:
         return state
-    changes = zip(answer.positions, state.phases, strict=True)
+    changes = zip(positions, state.phases, strict=True)
     return with_phases(msgspec.structs.replace(state, phases=previous_phases), changes)
 
 

@@ -20,7 +20,7 @@ from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.kubeadm.addresses import API_PORT, host_port, split_endpoint
 from kubefort.kubeadm.names import COORDINATORS_KEY
 from kubefort.model import document
-from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec, decode_stored
 from kubefort.model.operations.operation import OperationState
 from kubefort.pki import fleet_ca, identity
 from kubefort.pki.enrolment_state import readmission_hint, unless_clock_is_wrong
@@ -196,7 +196,7 @@ async def wait_for_cleanup(note: Callable[[str], None], timeout: float = CLEANUP
 def stored_spec() -> NodeSpec | None:
     """Return the spec that this host's agent has stored, or None if there is no readable one."""
     try:
-        return document.decode(paths.SPEC.read_bytes(), NodeSpec, "the stored spec")
+        return decode_stored(paths.SPEC.read_bytes(), "the stored spec")
     except OSError, InvalidInput:
         return None
 

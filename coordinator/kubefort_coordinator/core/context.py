@@ -1,5 +1,6 @@
 """Wire the coordinator's components into the one context that services, operations and phases receive."""
 
+import contextlib
 import time
 from collections import defaultdict
 from collections.abc import Callable
@@ -8,7 +9,6 @@ from typing import Any, cast
 
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.settings.cluster import StoreKind
-from kubefort.system import files
 from kubefort.system.paths import BEFORE_MIGRATION, DATABASE, ENROLMENT_PORT, FLEET_PORT
 
 from kubefort_coordinator.core.agents.budgets import HostBudgets
@@ -34,11 +34,11 @@ from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.pki.tokens import Tokens
 from kubefort_coordinator.core.state.audit import AuditLog
 from kubefort_coordinator.core.state.events import EventRecorder
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.state.store import Store
-from kubefort_coordinator.core.state.store.migrations import is_outdated, migrate
-from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.core.util.timers import Activity, Timers
@@ -76,10 +76,13 @@ class Coordinator:
         self.timers = Timers(lambda: self.monotonic())
 
         self.records = Records(store or SqliteStore(directory / DATABASE.name), self._on_record_change)
-        if self.store_kind == "sqlite" and is_outdated(self.records.store):
-            # Keep a copy of the state as it was before the migration.
-            files.write(directory / BEFORE_MIGRATION.name, copy_database(directory / DATABASE.name), 0o600)
-        migrate(self.records.store)
+        if store is not None:
+            opening.adopt(self.records)
+        else:
+            with contextlib.ExitStack() as on_error:
+                on_error.callback(self.records.store.close)
+                opening.adopt_database(self.records, directory / DATABASE.name, directory / BEFORE_MIGRATION.name)
+                on_error.pop_all()
         self.events = EventRecorder(self.records, lambda: self.clock())
         self.audit = AuditLog(self.records.store, directory)
         self.pki = Pki(directory, self.records.fleet_ca)

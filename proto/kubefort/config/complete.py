@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from kubefort.model.document import Object
+from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import KEEPS_KEYS, SETTINGS, Cluster, ComponentSettings, HostEntry, flag_values
 from kubefort.system.paths import ETCD_DATA
 
@@ -41,10 +42,15 @@ KEPT_KUBELET_FIELDS = {"cgroupDriver": "it cannot change"}
 _HOW_TO_REMOVE = "to remove it, apply a file without `complete`"
 
 
-def with_kept(data: Object, current: Cluster, default: Cluster) -> tuple[Object, list[KeptSetting]]:
-    """Return a copy of the file with the current values of the settings that it may not omit, and those settings."""
+def with_kept(
+    data: Object, current: Cluster, default: Cluster, defaults_version: int
+) -> tuple[Object, list[KeptSetting]]:
+    """Return a copy of the file with the current values of the settings that it may not omit, and those settings.
+
+    `defaults_version` is the cluster's; see kubefort.model.settings.defaults.
+    """
     filled = copy.deepcopy(data)
-    kept = _keep_settings(filled, current, default)
+    kept = _keep_settings(filled, current, default, defaults_version)
     kept += _keep_flags(filled, current)
     etcd_data_reason = f"{_LOCATES_DATA}; {_HOW_TO_REMOVE}"
     kept += _keep_access(filled, current, "etcd", PurePosixPath(ETCD_DATA), etcd_data_reason)
@@ -86,7 +92,7 @@ def _value_at(cluster: Cluster, path: str) -> object:
     return value
 
 
-def _protected_settings(current: Cluster, default: Cluster) -> dict[str, str]:
+def _protected_settings(current: Cluster, default: Cluster, defaults_version: int) -> dict[str, str]:
     """Return path → reason for each setting that an omission must not reset to its default."""
     fields = msgspec.structs.fields(Cluster)
     reasons = {field.encode_name: "it cannot change" for field in fields if SETTINGS[field.name].change == "never"}
@@ -98,17 +104,20 @@ def _protected_settings(current: Cluster, default: Cluster) -> dict[str, str]:
         reasons["etcdSnapshots.retention"] = "the default would delete snapshots"
     if current.container_runtime.source == "bundle":
         reasons["containerRuntime.source"] = "the hosts' own containerd may be older"
+    for path, version in defaults.NEWER_SETTINGS.items():
+        if version > defaults_version:
+            reasons[path] = "its default is newer than the cluster; to change it, name it"
     return reasons
 
 
-def _keep_settings(data: Object, current: Cluster, default: Cluster) -> list[KeptSetting]:
+def _keep_settings(data: Object, current: Cluster, default: Cluster, defaults_version: int) -> list[KeptSetting]:
     """Write the current values of the protected settings that `data` omits into it, and return those settings."""
     kept: list[KeptSetting] = []
     if not data.get("kubernetesVersion"):
         # The version is not filled in, so that the file does not continue an unfinished upgrade either.
         kept.append(KeptSetting("kubernetesVersion", "an omission changes no version"))
 
-    for path, reason in _protected_settings(current, default).items():
+    for path, reason in _protected_settings(current, default, defaults_version).items():
         value = _value_at(current, path)
         if value == _value_at(default, path):
             continue

@@ -82,7 +82,6 @@ _FLAG_DEPENDENCIES = (
 )
 _LIST_DEFAULTS = {
     # (component, flag) → the items of its default, and what is lost without them
-    ("kube-apiserver", "enable-admission-plugins"): ("NodeRestriction", "a kubelet can change other nodes and pods"),
     ("kube-apiserver", "requestheader-allowed-names"): ("front-proxy-client", "APIs such as metrics-server's fail"),
     ("kube-controller-manager", "controllers"): ("*,bootstrapsigner,tokencleaner", "those controllers do not run"),
     ("etcd", "feature-gates"): ("InitialCorruptCheck", "a member with corrupt data can start"),
@@ -274,14 +273,13 @@ def _unmanaged_file_warnings(extra_args: Flags, defaults: Mapping[str, str]) -> 
 def _dropped_item_warnings(name: str, extra_args: Flags) -> Iterator[FlagProblem]:
     """Yield the list flags that replace a default list and do not mention one of its items.
 
-    An item that the operator turns off explicitly (-name, name=false, disable-admission-plugins) counts as mentioned.
+    An item that the operator turns off explicitly (-name, name=false) counts as mentioned.
     """
-    disabled_plugins = items(extra_args.get("disable-admission-plugins"))
     for (component, flag), (default, consequence) in _LIST_DEFAULTS.items():
         given = items(extra_args.get(flag))
         if component != name or not given:
             continue
-        mentioned = {item.lstrip("-").partition("=")[0] for item in (*given, *disabled_plugins)}
+        mentioned = {item.lstrip("-").partition("=")[0] for item in given}
         # A controller has two names, such as token-cleaner-controller and tokencleaner.
         mentioned |= {item.removesuffix("-controller").replace("-", "") for item in mentioned}
         dropped = [item for item in items(default) if item not in mentioned]

@@ -15,6 +15,7 @@ from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
+from kubefort.model.settings.defaults import CURRENT
 from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import KNOWN
 from kubefort.model.versions import minor_only, pinned
@@ -70,7 +71,9 @@ class CheckedFile(NamedTuple):
     warnings: list[str]
 
 
-def problems(content: bytes | str, name: str, current: Cluster | None = None) -> CheckedFile:
+def problems(
+    content: bytes | str, name: str, current: Cluster | None = None, defaults_version: int = CURRENT
+) -> CheckedFile:
     """Check cluster.yaml. Each message starts with `name:line:column: `.
 
     If `current` (a running cluster) is given, the file need not list every host, and omitted settings keep their
@@ -92,7 +95,7 @@ def problems(content: bytes | str, name: str, current: Cluster | None = None) ->
         try:
             file = msgspec.convert(data, ClusterFile)
             if current and file.complete:
-                data, _ = with_kept(data, current)
+                data, _ = with_kept(data, current, defaults_version)
                 file = msgspec.convert(data, ClusterFile)
         except msgspec.ValidationError as error:
             # schema_check does not detect every error.
@@ -162,10 +165,12 @@ def _resolve_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | No
         return None
 
 
-def with_kept(data: WrittenSettings, current: Cluster) -> tuple[WrittenSettings, list[complete.KeptSetting]]:
+def with_kept(
+    data: WrittenSettings, current: Cluster, defaults_version: int = CURRENT
+) -> tuple[WrittenSettings, list[complete.KeptSetting]]:
     """Return a complete file with the current values of the settings that it may not omit, and those settings."""
     default = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
-    return complete.with_kept(dict(data), current, default)
+    return complete.with_kept(dict(data), current, default, defaults_version)
 
 
 def overlay(current: Cluster, file: ClusterFile, explicit: WrittenSettings) -> Cluster:
@@ -207,9 +212,11 @@ def read(path: Path) -> bytes:
         raise InvalidInput(f"cannot read {path}: {error.strerror}", "check the path and its permissions") from error
 
 
-def parse(content: bytes, name: str, current: Cluster | None = None) -> tuple[ClusterFile, list[str]]:
+def parse(
+    content: bytes, name: str, current: Cluster | None = None, defaults_version: int = CURRENT
+) -> tuple[ClusterFile, list[str]]:
     """Validate cluster.yaml and return it with its warnings. Raises InvalidInput with all errors. See `problems`."""
-    file, errors, warnings = problems(content, name, current)
+    file, errors, warnings = problems(content, name, current, defaults_version)
     if file is None or errors:
         raise InvalidInput("\n".join(errors) or f"{name}: file is empty", HINT)
     return file, warnings

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from kubefort.kubeadm.addresses import API_PORT, host_port, ip_version
 from kubefort.kubeadm.names import PORTS
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, FlagValue, flag_values
+from kubefort.model.settings.defaults import ADMISSION_PLUGINS_ADD_UP, CURRENT
 from kubefort.model.text import is_number
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
@@ -28,6 +29,7 @@ LOOPBACKS = ("127.0.0.1", "::1", "localhost")
 HOST_ADDRESS = "${KUBEFORT_HOST_ADDRESS}"
 """Stands for each host's own address in the flags of a control-plane component."""
 LISTEN_FLAGS = ("bind-address", "listen-client-urls", "listen-metrics-urls", "listen-peer-urls")
+_ENABLE_PLUGINS = "enable-admission-plugins"
 
 API_SERVER_SHUTDOWN = {
     "shutdown-delay-duration": "3s",
@@ -137,14 +139,25 @@ def default_flags(component: str, cluster: Cluster, name: str, address: str) -> 
     return flags
 
 
-def combine(component: str, defaults: Mapping[str, str], extra: Mapping[str, FlagValue]) -> dict[str, FlagValue]:
-    """Return the defaults with the operator's flags. A default is left out if one of those flags excludes it."""
+def combine(
+    component: str, defaults: Mapping[str, str], extra: Mapping[str, FlagValue], defaults_version: int = CURRENT
+) -> dict[str, FlagValue]:
+    """Return the defaults with the operator's flags. A default is left out if one of those flags excludes it.
+
+    The operator's admission plugins are added to the default ones.
+    """
     excluded = {flag for pair in conflicts(component, extra, defaults) for flag in pair}
     flags: dict[str, FlagValue] = {name: value for name, value in defaults.items() if name not in excluded}
     # The default enables a single plugin. The API server exits if a plugin is both enabled and disabled.
-    if flags.get("enable-admission-plugins") in items(extra.get("disable-admission-plugins")):
-        del flags["enable-admission-plugins"]
+    if flags.get(_ENABLE_PLUGINS) in items(extra.get("disable-admission-plugins")):
+        del flags[_ENABLE_PLUGINS]
+    own_plugin = flags.get(_ENABLE_PLUGINS)
     flags.update(extra)
+
+    plugins = flag_values(extra.get(_ENABLE_PLUGINS))
+    lacks_own_plugin = bool(plugins) and own_plugin not in items(plugins)
+    if own_plugin and lacks_own_plugin and defaults_version >= ADMISSION_PLUGINS_ADD_UP:
+        flags[_ENABLE_PLUGINS] = ",".join((*flag_values(own_plugin), *items(plugins)))
     # The operator removes a flag by giving it no value.
     return {name: value for name, value in flags.items() if flag_values(value)}
 

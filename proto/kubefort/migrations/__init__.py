@@ -8,4 +8,5 @@ A migration edits JSON data, and imports no record class, because those describe
 
     migrate_store(store)  converts the coordinator state, within the caller's transaction
     migrate_spec(spec)    converts an agent's spec.json in place; it must leave a newer spec as it is
+    CONVERTS              the incompatible changes of the schemas that it takes care of, for `make lint`
 """

@@ -5,6 +5,8 @@ A record without one has version 1, so nothing is converted. The new number keep
 
 from kubefort.migrations.documents import Data, Documents
 
+CONVERTS: frozenset[str] = frozenset()
+
 
 def migrate_store(store: Documents) -> None:
     """Change nothing."""

@@ -3,6 +3,7 @@
 import contextlib
 import enum
 import functools
+import re
 from types import UnionType
 from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin
 lazy import json
@@ -19,6 +20,10 @@ class Document(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="
     """The base of all documents: immutable, with camelCase keys, unknown fields rejected and defaults omitted."""
 
 
+class Undecodable(InvalidInput):
+    """The data is not a document of the expected type. Another version of Kubefort may have written it."""
+
+
 def encode(document: object) -> bytes:
     """Encode a document as JSON with sorted keys. Bytes of file names that are not UTF-8 become question marks."""
     try:
@@ -27,12 +32,37 @@ def encode(document: object) -> bytes:
         return json.dumps(msgspec.to_builtins(document, order="sorted"), ensure_ascii=False).encode(errors="replace")
 
 
+def encode_request(document: Document) -> bytes:
+    """Encode a document for a coordinator that may be older, and refuses fields that it does not know.
+
+    `encode` omits a float or a nested document only if it is the default object itself. This omits all equal ones.
+    """
+    return encode(_with_default_objects(document))
+
+
+def _with_default_objects(document: Document) -> Document:
+    changes = {}
+    for field in _struct_fields(type(document)):
+        value = getattr(document, field.name)
+        if value == field.default:
+            changes[field.name] = field.default
+        elif isinstance(value, Document):
+            changes[field.name] = _with_default_objects(value)
+    return msgspec.structs.replace(document, **changes)
+
+
 def decode[T](data: bytes | str, kind: type[T], what: str) -> T:
     """Decode a document from JSON. Raises InvalidInput with a message that starts with `what`."""
     try:
         return msgspec.json.decode(data, type=kind)
     except (msgspec.DecodeError, msgspec.ValidationError, UnicodeError, RecursionError) as error:
-        raise InvalidInput(f"{what}: {error}") from error
+        raise Undecodable(f"{what}: {error}") from error
+
+
+def unknown_field(message: str) -> str | None:
+    """Return the field that a message from `decode`, also of an earlier version, calls unknown, or None."""
+    match = re.search(r"Object contains unknown field `(\w{1,100})`", message)
+    return match[1] if match else None
 
 
 def decode_response[T](data: bytes, kind: type[T], what: str) -> T:
@@ -45,7 +75,7 @@ def decode_response[T](data: bytes, kind: type[T], what: str) -> T:
     try:
         return cast(T, _convert_tolerantly(decode(data, object, what), kind))
     except (msgspec.ValidationError, TypeError, ValueError, RecursionError) as error:
-        raise InvalidInput(f"{what}: {error}") from error
+        raise Undecodable(f"{what}: {error}") from error
 
 
 _struct_fields = functools.cache(msgspec.structs.fields)

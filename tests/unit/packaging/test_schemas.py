@@ -1,7 +1,9 @@
 """Every wire and stored document has a schema, and the compatibility check tells safe changes from breaking ones."""
 
 import importlib
+import json
 import pkgutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -136,20 +138,39 @@ def test_docstrings_do_not_affect_the_schema() -> None:
     assert schemas.schema_of(one) == schemas.schema_of(other)
 
 
-def test_only_a_baseline_reset_accepts_a_breaking_change(tmp_path: Path) -> None:
-    directory, proto = tmp_path / "schemas", tmp_path / "proto"
-    proto.mkdir()
+def test_a_removed_field_passes_only_with_its_migration() -> None:
+    old = {"store/host": schemas.schema_of(struct(("a", int, 0), ("b", int, 0)))}
+    new = {"store/host": schemas.schema_of(struct(("a", int, 0)))}
+    assert schemas.unmigrated(old, new, converted=()) == ["store/host.b: FieldRemoved"]
+    assert schemas.unmigrated(old, new, converted=("store/host.a",)) == ["store/host.b: FieldRemoved"]
+    assert schemas.unmigrated(old, new, converted=("store/host.b",)) == []
+
+
+@pytest.mark.parametrize(
+    ("name", "new", "path"),
+    [
+        ("wire/node-spec", struct(("a", Literal["x"], "x"), ("b", int, 0)), "wire/node-spec.b"),
+        ("files/agent-ledger", struct(("a", Literal["x", "y"], "x")), "files/agent-ledger.a"),
+    ],
+)
+def test_what_the_last_agent_cannot_read_must_be_withheld(name: str, new: Any, path: str) -> None:
+    old = {name: schemas.schema_of(struct(("a", Literal["x"], "x")))}
+    assert schemas.unknown_to_agent(old, {name: schemas.schema_of(new)}, withheld=()) == [f"{path}: is new"]
+    assert schemas.unknown_to_agent(old, {name: schemas.schema_of(new)}, withheld=(path,)) == []
+
+
+def test_the_baseline_comes_from_a_commit_and_never_from_the_working_tree(tmp_path: Path) -> None:
+    directory, proto = tmp_path / "proto/schemas", tmp_path / "proto"
+    old = {"wire/a": schemas.schema_of(float)}
+    schemas.generate(directory, old)
     (proto / "a.proto").write_text('syntax = "proto3"; message Hello { int64 term = 1; }')
-    old, new = {"wire/a": schemas.schema_of(float)}, {"wire/a": schemas.schema_of(int)}
-    schemas.reset_baseline(directory, old, proto)
-    assert (schemas.stale_files(directory, old), schemas.breaking_changes(directory, old, proto)) == ({}, [])
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    for command in (["init", "--quiet"], ["add", "."], ["commit", "--quiet", "--message=Release"]):
+        subprocess.run([*git, *command], check=True)
 
     (proto / "a.proto").write_text('syntax = "proto3"; message Hello {}')
-    assert list(schemas.stale_files(directory, new)) == [directory / "wire/a.json"]
-    schemas.generate(directory, new)
-    assert schemas.stale_files(directory, new) == {}
-    document, message = schemas.breaking_changes(directory, new, proto)
-    assert ("wire/a" in document, "term" in message) == (True, True)
-
-    schemas.reset_baseline(directory, new, proto)
-    assert schemas.breaking_changes(directory, new, proto) == []
+    schemas.generate(directory, {"wire/a": schemas.schema_of(int)})
+    schemas.write_baseline(directory, tmp_path, "HEAD")
+    assert json.loads((directory / schemas.BASELINE).read_text()) == old
+    (change,) = schemas.proto_changes(directory, proto)
+    assert "term" in change

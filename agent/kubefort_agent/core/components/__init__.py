@@ -17,6 +17,6 @@ def component(name: str, context: Context) -> Component:
     built: Component = module.component(context)
     settings = on_host(cluster.component(name), context.spec.node.address)
     built = hardened(built, cluster)
-    built = customise(built, settings)
+    built = customise(built, settings, context.spec.defaults_version)
     built = with_files(built, cluster)
     return replace(built, restarted=context.spec.restarts.get(name, ""))

@@ -134,7 +134,7 @@ class Context:
         )
 
 
-def customise(component: Component, settings: ComponentSettings) -> Component:
+def customise(component: Component, settings: ComponentSettings, defaults_version: int) -> Component:
     """Return the component with the operator's flags, volumes, environment variables and patch.
 
     As in kubeadm, a volume replaces the default volume with its name. It also replaces the one at its mount path.
@@ -153,7 +153,7 @@ def customise(component: Component, settings: ComponentSettings) -> Component:
     environment = dict(component.environment) | settings.extra_envs
     return replace(
         component,
-        args=arguments(combine(component.name, dict(component.args), settings.extra_args)),
+        args=arguments(combine(component.name, dict(component.args), settings.extra_args, defaults_version)),
         mounts=(*kept, *volumes),
         environment=tuple(environment.items()),
         patch=settings.patch,

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.document import decode, encode
-from kubefort.model.hosts.spec import Artifact, NodeSpec
+from kubefort.model.document import encode
+from kubefort.model.hosts.spec import Artifact, NodeSpec, decode_stored
 from kubefort.model.releases.artifact_rules import PACKAGE_VERSION, name_problem, problem
 from kubefort.system import file_status, files, log, paths
 
@@ -36,7 +36,7 @@ class SpecFile:
         self.spec: NodeSpec | None = None
         self._reached: _ReachedAnswer | None = None
         try:
-            self.spec = decode(path.read_bytes(), NodeSpec, str(path))
+            self.spec = decode_stored(path.read_bytes(), str(path))
         except FileNotFoundError:
             pass
         except InvalidInput as error:

@@ -13,8 +13,7 @@ from kubefort.config import kubectl
 from kubefort.disks import Disks
 from kubefort.errors import KubefortError
 from kubefort.firewall import firewalls, rules
-from kubefort.model.document import decode
-from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec, decode_stored
 from kubefort.system import file_status, files, log
 from kubefort.system.paths import COORDINATOR, DATABASE, LOCAL_OPERATOR, OPERATOR_CONFIG, SPEC
 from kubefort.system.process import CommandFailed, run
@@ -270,7 +269,7 @@ class ClosePorts(UndoStep, frozen=True):
 
     async def run(self, host: Host) -> None:
         spec_file = host.path(SPEC)
-        spec = decode(spec_file.read_bytes(), NodeSpec, str(SPEC)) if file_status.exists(spec_file) else None
+        spec = decode_stored(spec_file.read_bytes(), str(SPEC)) if file_status.exists(spec_file) else None
         if spec is not None and _has_other_hosts(host, spec) and file_status.exists(host.path(DATABASE)):
             await firewalls.apply(rules.for_coordinator(spec.node.address), host.root)
         else:

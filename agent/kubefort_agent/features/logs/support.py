@@ -21,7 +21,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY, unit_name
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.hosts.log import LogLine, LogQuery
-from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec, decode_stored
 from kubefort.model.hosts.support import LOGS, MAX_FILE_BYTES, SupportPart
 from kubefort.model.network import bgp
 from kubefort.redaction import config_lines, sources
@@ -144,7 +144,7 @@ class _HostCollector:
         return self._root / path.relative_to("/")
 
     def _spec(self) -> NodeSpec:
-        return document.decode(self._path(paths.SPEC).read_bytes(), NodeSpec, str(paths.SPEC))
+        return decode_stored(self._path(paths.SPEC).read_bytes(), str(paths.SPEC))
 
     def _redacted_json(self, value: object) -> _FileContent:
         redacted = self.redactor.data(msgspec.to_builtins(value))

@@ -10,7 +10,7 @@ from kubefort.diagnosis.hosts import MAX_CLOCK_SKEW_S, clock_ahead, unhealthy
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
-from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.spec import decode_stored
 from kubefort.model.hosts.status import Condition
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
@@ -145,7 +145,7 @@ async def _check_disks_or_components(*, has_quorum: bool = True) -> list[Finding
 async def _check_components(*, has_quorum: bool) -> list[Finding]:
     """Return the unhealthy components of this host, from `kubefort-agent health`, which needs no coordinator."""
     try:
-        spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
+        spec = decode_stored(paths.SPEC.read_bytes(), str(paths.SPEC))
         result = await run("kubefort-agent", "health", check=False, timeout=30)
         conditions = document.decode(result.stdout, tuple[Condition, ...], "the output of `kubefort-agent health`")
     except KubefortError, OSError:

@@ -6,7 +6,7 @@ import msgspec
 import yaml
 from kubefort.errors import KubefortError
 from kubefort.model import document
-from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.spec import decode_stored
 from kubefort.pki import enrolment_state
 from kubefort.system import file_status, files, paths
 from kubefort.system.retry import backoff, within
@@ -48,7 +48,7 @@ def _has_resources_to_remove() -> bool:
 
 
 def _write_absent_spec() -> None:
-    spec = document.decode(paths.SPEC.read_bytes(), NodeSpec, str(paths.SPEC))
+    spec = decode_stored(paths.SPEC.read_bytes(), str(paths.SPEC))
     # Clear the coordinator address so that the agent receives no other spec during the reset.
     files.write(paths.AGENT_CONFIG, yaml.safe_dump({"coordinator": []}))
     absent = msgspec.structs.replace(spec, stage="absent", generation=spec.generation + 1, paused_until=0.0)

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any, cast, get_args
 
+import kubefort
 import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
@@ -29,6 +30,7 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.api import bundle_admission
 from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.overview import Overviews
+from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.checks import clocks, replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import node_of
@@ -63,7 +65,7 @@ class Control(ControlServiceServicer):
 
     async def StartOperation(self, request: wire.StartOperationRequest, context: Any) -> wire.StartOperationResponse:
         kind = self._runner.kind(request.kind)
-        arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+        arguments = decode_request(request.arguments, kind.arguments, f"arguments of {request.kind}")
         await kind.admission.refresh_state(self._coordinator)
         if await kind.admission.is_satisfied_live(arguments, self._coordinator):
             # There is nothing to do, so no operation is started, and the answer has no ID.
@@ -83,8 +85,11 @@ class Control(ControlServiceServicer):
     async def StartPlan(self, request: wire.StartPlanRequest, context: Any) -> wire.StartPlanResponse:
         plan_type = self._planners.get(request.kind)
         if plan_type is None:
-            raise InvalidInput(f"unknown kind of plan {request.kind!r}", f"choose from {', '.join(self._planners)}")
-        arguments = document.decode(request.arguments, plan_type.arguments, f"arguments of {request.kind}")
+            raise InvalidInput(
+                f"unknown kind of plan {request.kind!r}",
+                f"install kfctl {kubefort.__version__}, the version of the coordinator",
+            )
+        arguments = decode_request(request.arguments, plan_type.arguments, f"arguments of {request.kind}")
         if plan_type.refresh_state:
             await plan_type.refresh_state(self._coordinator)
         await node_zones.refresh_for(arguments, self._coordinator)
@@ -140,7 +145,7 @@ class Control(ControlServiceServicer):
             await self._coordinator.changed.wait(change_count)
 
     async def ReadLog(self, request: wire.ReadLogRequest, context: Any) -> AsyncIterator[wire.ReadLogResponse]:
-        query = document.decode(request.query, LogQuery, "the log query")
+        query = decode_request(request.query, LogQuery, "the log query")
         if query.component == support.COMPONENT:  # every host has the files for a support bundle
             self._coordinator.records.require_host(request.host)
         else:
@@ -161,7 +166,7 @@ class Control(ControlServiceServicer):
         if request.host:
             check_host_name(request.host)
         labels = dict(request.labels)
-        taints = document.decode(request.taints or b"[]", tuple[Taint, ...], "the taints")
+        taints = decode_request(request.taints or b"[]", tuple[Taint, ...], "the taints")
         clocks.require_undisputed(self._coordinator, "create a token")
         token = self._coordinator.tokens.create(
             role,

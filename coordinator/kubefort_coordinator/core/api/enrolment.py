@@ -23,7 +23,13 @@ from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.host_input import check_message, enrolment_facts
 from kubefort_coordinator.core.checks.preflight import check_clock
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.render import free_pod_index, pod_cidrs, reaches, second_address
+from kubefort_coordinator.core.desired.render import (
+    defaults_for_new_host,
+    free_pod_index,
+    pod_cidrs,
+    reaches,
+    second_address,
+)
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, TokenRecord
 
@@ -274,6 +280,7 @@ class Enrolment(EnrolmentServiceServicer):
             overrides=cluster.overrides,
             ignored_checks=applicant.ignored_checks,
             enrolled=self._coordinator.clock(),
+            defaults_version=defaults_for_new_host(cluster, self._coordinator.records.control_plane_hosts()),
         )
 
     def _report_lost_state(self, host: HostRecord) -> None:

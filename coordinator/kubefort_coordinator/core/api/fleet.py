@@ -11,10 +11,11 @@ import kubefort
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.certificates import certificate
+from kubefort.migrations import last_release
 from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
 from kubefort.model.hosts import connectivity, reasons
-from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.spec import NodeSpec, decode_stored
 from kubefort.model.hosts.status import Check, Event, NodeStatus
 from kubefort.model.network.bgp import Bgp
 from kubefort.model.network.routes import RouteTable
@@ -95,6 +96,7 @@ class Fleet(FleetServiceServicer):
         hello = first_request.hello
         held_routes = RouteTable(hello.routes.version, hello.routes.digest[:_DIGEST_LENGTH])
         held_spec = self._accept_hello(host, hello, held_routes)
+        specs = _SpecSender(coordinator, host, held_spec, hello.version)
         with self._streams.track(host, hello.ping_s) as stream:
             session = coordinator.sessions.connected(host)
             subscriber = coordinator.routes.subscribe(held_routes, coordinator.publisher.notifier(host).notify)
@@ -102,7 +104,7 @@ class Fleet(FleetServiceServicer):
             try:
                 if pace_message := begin_pacing(coordinator, host, hello.ping_s):
                     yield pace_message
-                async for message in self._outgoing_messages(host, reader, held_spec, subscriber, stream):
+                async for message in self._outgoing_messages(host, reader, specs, subscriber, stream):
                     yield message
             finally:
                 # Do this first: a second cancellation could interrupt the await, and the host would stay connected.
@@ -186,7 +188,7 @@ class Fleet(FleetServiceServicer):
         self,
         host: str,
         reader: asyncio.Task[None],
-        held_spec: NodeSpec | None,
+        specs: _SpecSender,
         subscriber: Subscriber,
         stream: contested.Stream,
     ) -> AsyncIterator[wire.ConnectResponse]:
@@ -198,7 +200,6 @@ class Fleet(FleetServiceServicer):
         coordinator = self._coordinator
         changed = coordinator.publisher.notifier(host)
         reader.add_done_callback(lambda _: changed.notify())
-        specs = _SpecSender(coordinator, host, held_spec)
         sent_request_ids: set[str] = set()
         while not reader.done():
             change_count = changed.count
@@ -212,7 +213,7 @@ class Fleet(FleetServiceServicer):
             spec = specs.current_spec()
             if may_update and specs.is_due(spec):
                 specs.last_sent = spec
-                yield wire.ConnectResponse(spec=document.encode(spec))
+                yield wire.ConnectResponse(spec=specs.encode(spec))
                 continue
             requests = dict(self._pending_requests(host, stream))
             for request_id, message in requests.items():
@@ -447,9 +448,10 @@ class Fleet(FleetServiceServicer):
 
 
 class _SpecSender:
-    """Decides which spec one stream sends, and when. `held_spec` is the one in the agent's hello."""
+    """Decides which spec one stream sends, and when. `held_spec` and `agent_version` are from the agent's hello."""
 
-    def __init__(self, coordinator: Coordinator, host: str, held_spec: NodeSpec | None) -> None:
+    def __init__(self, coordinator: Coordinator, host: str, held_spec: NodeSpec | None, agent_version: str) -> None:
+        self._is_old_agent = last_release.is_at_most(agent_version)
         self.last_sent: NodeSpec | None = None
         self._coordinator = coordinator
         self._host = host
@@ -463,6 +465,16 @@ class _SpecSender:
             return with_addresses_of(spec, self._keeps_addresses_of)
         self._keeps_addresses_of = None
         return spec
+
+    def encode(self, spec: NodeSpec) -> bytes:
+        """Encode a spec. The last release must be able to read it if the host runs that, or may be rolled back."""
+        rollback_packages = spec.self_upgrade.rollback_packages if spec.self_upgrade else ()
+        may_return_to_old_agent = any(last_release.is_its_package(package.name) for package in rollback_packages)
+        if not self._is_old_agent and not may_return_to_old_agent:
+            return document.encode(spec)
+        data = document.decode(document.encode(spec), document.Object, "the spec")
+        last_release.for_its_agent(data)
+        return document.encode(data)
 
     def is_due(self, spec: NodeSpec) -> bool:
         """Return whether the spec is new to the host, and gives no credential to a host that is still unconfirmed."""
@@ -480,7 +492,7 @@ def _decode_held_spec(host: str, hello: wire.Hello) -> NodeSpec | None:
     if not hello.spec:
         return None
     try:
-        return document.decode(hello.spec, NodeSpec, f"spec of {host}")
+        return decode_stored(hello.spec, f"spec of {host}")
     except (InvalidInput, RecursionError) as error:
         LOG.warning("cannot decode the spec in an agent's hello", host=host, error=printable(str(error)))
         return None

@@ -12,6 +12,7 @@ from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.api.fleet_view import FleetView, without_hosts
+from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 
@@ -54,6 +55,6 @@ class Overviews:
 
 def parse_query(request: wire.GetOverviewRequest) -> fleet.HostQuery:
     """Return the request's selection of hosts. Raises InvalidInput if the query or its selector is invalid."""
-    query = document.decode(request.query or b"{}", fleet.HostQuery, "the host query")
+    query = decode_request(request.query or b"{}", fleet.HostQuery, "the host query")
     selector.parse(query.selector)
     return query

@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 from kubefort.kubeadm.node_pools import with_pool
-from kubefort.model import document
 from kubefort.model.access import OperatorRole
 from kubefort.model.network import bgp
 from kubefort.model.operations.operation import RolloutOptions
@@ -23,6 +22,7 @@ from kubefort.model.versions import FORMER_ROLE_KEY, ROLE_KEY
 from kubefort.redaction.settings import has_secret
 
 from kubefort_coordinator.core.api.access import ACCESS, short_name
+from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import journal, queue
@@ -93,7 +93,7 @@ def _operator_may_start(request: Any, coordinator: Coordinator, *, is_plan: bool
     kind = kinds.get(request.kind)
     if kind is None or request.kind not in OPERATOR_TYPES:
         return False
-    arguments = document.decode(request.arguments, kind.arguments, f"arguments of {request.kind}")
+    arguments = decode_request(request.arguments, kind.arguments, f"arguments of {request.kind}")
     if isinstance(kind, OperationType):
         preempts = partial(kind.precedence.preempts, arguments)
         aborted = _operations_aborted_by(request.kind, kind.hosts(arguments), coordinator, preempts)

@@ -214,6 +214,11 @@ def running_version(record: ClusterRecord, host: HostRecord) -> str:
     return version_of(record, host)
 
 
+def defaults_for_new_host(record: ClusterRecord, control_planes: Iterable[HostRecord]) -> int:
+    """Return the version of the defaults with which a host joins: the newest that the cluster already uses."""
+    return max((record.defaults_version, *(host.defaults_version for host in control_planes)))
+
+
 def bootstrap_sample(record: ClusterRecord) -> tuple[str, ...]:
     """Return the hosts that each host of the bootstrap checks its route to, for the pod network or for VRRP."""
     has_vrrp = record.cluster.vip is not None and not record.announces_vip
@@ -278,6 +283,7 @@ def render(
         containerd=host.containerd,
         reboot=host.reboot.request,
         modules=modules,
+        defaults_version=host.defaults_version,
         tunnel=record.tunnel if host_settings.announces_pods else "",
     )
     if not is_control_plane:

@@ -130,7 +130,7 @@ class Executor:
         """
         with self._coordinator.publisher.transaction():
             kind.lifecycle.on_begin(arguments, self._coordinator)
-            state = replace(state, phases=journal.of_phases(kind.phases(arguments, self._coordinator)))
+            state = journal.with_plan(state, kind.phases(arguments, self._coordinator))
             record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
             self._records.put_operation(record)
 

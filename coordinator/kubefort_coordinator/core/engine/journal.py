@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 from kubefort.model.document import Document, encode
-from kubefort.model.operations.operation import PhaseState
+from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.operations.phases import with_phases
 from kubefort.model.text import printable_lines
 
@@ -37,7 +37,9 @@ OVERRIDES = {
 
 def new_id(records: Records, kind: str) -> str:
     """Return the ID for the next operation, such as "upgrade-7". All kinds share one sequence of numbers."""
-    highest = max((_number(operation) for operation in records.operations()), default=0)
+    ids = [operation.state.id for operation in records.operations()]
+    ids += records.unreadable_operations()
+    highest = max(map(_number, ids), default=0)
     return f"{kind}-{highest + 1}"
 
 
@@ -72,12 +74,13 @@ def _comparable(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Return journalled arguments without what may differ between two identical requests.
 
     That is the consent to the losses of drains, the order of hosts, which follows the VIP, the splits of batches,
-    and the zones, which a kubelet can change.
+    the zones, which a kubelet can change, and the hosts that have yet to get new defaults.
     """
     comparable = without_consent(arguments)
     comparable["hosts"] = sorted(arguments.get("hosts", ()), key=str)
     comparable["splits"] = ()
     comparable["zones"] = {}
+    comparable["newDefaults"] = ()
     return comparable
 
 
@@ -117,7 +120,7 @@ def superseded_by(record: OperationRecord, operations: Iterable[OperationRecord]
 def _supersedes(later: OperationRecord, record: OperationRecord) -> bool:
     """Return whether `later` has started after `record`, and repeats or undoes at least a part of its work."""
     # Numbers give the order, because a clock may be set back.
-    if later.deferred or _number(later) <= _number(record):
+    if later.deferred or _number(later.state.id) <= _number(record.state.id):
         return False
     is_same_kind = later.state.kind == record.state.kind
     is_overriding_kind = record.state.kind in OVERRIDES.get(later.state.kind, ())
@@ -136,6 +139,12 @@ def prune(records: Records) -> None:
     expired_ids = _expired_ids(operations)
     if not expired_ids:
         return
+    newest_expired = max(map(_number, expired_ids))
+    has_full_history = len(operations) > ENDED_KEPT
+    for id in list(records.unreadable_operations()):
+        if has_full_history and _number(id) < newest_expired:
+            records.delete_operation(id)
+
     last_id_by_host: dict[str, str] = {}
     for operation in operations:
         last_id_by_host.update(dict.fromkeys(operation.hosts, operation.state.id))
@@ -193,6 +202,12 @@ def of_phases(phases: Iterable[Phase]) -> tuple[PhaseState, ...]:
     )
 
 
+def with_plan(state: OperationState, phases: Sequence[Phase]) -> OperationState:
+    """Return the state of an operation that has yet to start, with these phases and their warnings."""
+    warnings = dict.fromkeys(warning for phase in phases for warning in phase.warnings)
+    return msgspec.structs.replace(state, phases=of_phases(phases), warnings=(*state.warnings, *warnings))
+
+
 def after_split(old: Sequence[PhaseState], new: Sequence[PhaseState]) -> tuple[PhaseState, ...]:
     """Return the `new` phases of a rollout whose batches have changed, with the progress that the `old` ones made."""
     phases = list(new)
@@ -232,5 +247,5 @@ def resume_hint(id: str) -> str:
     return f"run `kfctl operation resume {id}` to continue"
 
 
-def _number(record: OperationRecord) -> int:
-    return int(record.state.id.rpartition("-")[2])
+def _number(id: str) -> int:
+    return int(id.rpartition("-")[2])

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+import kubefort
 from kubefort.errors import InvalidInput
 from kubefort.model.document import Document
 from kubefort.model.operations.operation import Loss, OperationState
@@ -182,7 +183,8 @@ Kinds = Mapping[str, OperationType[Any]]
 def require_kind(kinds: Kinds, name: str) -> OperationType[Any]:
     """Return the kind of operation with this name. Raises InvalidInput if there is none."""
     if name not in kinds:
-        raise InvalidInput(f"unknown kind of operation {name!r}", f"choose from {', '.join(sorted(kinds))}")
+        hint = f"install kfctl {kubefort.__version__}, the version of the coordinator"
+        raise InvalidInput(f"unknown kind of operation {name!r}", f"{hint}, or choose from {', '.join(sorted(kinds))}")
     return kinds[name]
 
 

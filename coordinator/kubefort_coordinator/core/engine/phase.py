@@ -111,6 +111,11 @@ class Phase(ABC):
         """Return the hosts that the phase changes together as one batch of a rollout, for the timeline."""
         return ()
 
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """Return what the plan must say about this phase, because the operator has not asked for it."""
+        return ()
+
     def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:
         """Return the hosts of its batch that the phase has yet to start changing."""
         return () if self.guards else self.batch

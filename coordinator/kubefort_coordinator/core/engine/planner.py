@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.document import Document, encode
-from kubefort.model.operations.operation import EtcdStep, Loss, OperationState, PhaseState, Plan
+from kubefort.model.operations.operation import EtcdStep, Loss, OperationState, Plan
 from kubefort.model.operations.phases import only_waits
 from kubefort.model.text import first_lines, printable_lines
 
@@ -97,9 +97,8 @@ async def _preview_queued(
     if not with_phases:
         return state
     resolved = kind.admission.resolve(arguments, coordinator)
-    phases = tuple(PhaseState(phase.name, phase.title, host=phase.host) for phase in kind.phases(resolved, coordinator))
     warnings = await off_loop.run(partial(kind.preview.warnings, resolved, coordinator))
-    return msgspec.structs.replace(state, phases=phases, warnings=warnings)
+    return journal.with_plan(msgspec.structs.replace(state, warnings=warnings), kind.phases(resolved, coordinator))
 
 
 async def require_consent[A: Document](

@@ -42,7 +42,9 @@ def blocker(records: Records, id: str) -> str:
 
 def is_blocked(records: Records, record: OperationRecord) -> bool:
     """Return whether the operation before `record` in its queue has yet to succeed."""
-    return record.deferred and records.require_operation(record.state.after).state.status != "succeeded"
+    if not record.deferred or record.state.after in records.unreadable_operations():
+        return False
+    return records.require_operation(record.state.after).state.status != "succeeded"
 
 
 def advance(coordinator: Coordinator, succeeded: OperationRecord) -> None:

@@ -65,7 +65,7 @@ class Runner:
         """
         coordinator = self._coordinator
         kind = self.kind(kind_name)
-        arguments = kind.admission.resolve(arguments, coordinator)
+        arguments = self._resolve(kind, arguments, requested_by)
 
         def preempts(running: OperationRecord) -> bool:
             return kind.precedence.preempts(arguments, running, coordinator)
@@ -96,7 +96,7 @@ class Runner:
             requested_by=requested_by,
         )
         if dry_run:
-            return replace(state, phases=journal.of_phases(kind.phases(arguments, coordinator)))
+            return journal.with_plan(state, kind.phases(arguments, coordinator))
 
         for id in ids_to_abort:
             self.abort(id)
@@ -105,6 +105,12 @@ class Runner:
             queue.drop_outdated(coordinator)
             journal.prune(self._records)
         return self.state(state.id)
+
+    def _resolve(self, kind: OperationType[Any], arguments: Document, requested_by: str) -> Document:
+        resolved: Document = kind.admission.resolve(arguments, self._coordinator)
+        if requested_by == "scheduler" and isinstance(resolved, RolloutOptions):
+            return replace(resolved, new_defaults=())  # nobody reads the plan of an unattended rollout
+        return resolved
 
     def _with_kept_zones(self, kind: OperationType[Any], record: OperationRecord, arguments: Document) -> Document:
         """Return the arguments for a dry run, with the zones of the identical operation if it would be continued."""

@@ -8,6 +8,7 @@ from kubefort.errors import InvalidInput, Refused, Unavailable
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, components_of
 from kubefort.model.hosts.spec import VipKeyReference
 from kubefort.model.operations.operation import BootstrapArguments
+from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, HostEntry
 from kubefort.model.settings.removed_flags import unknown
 
@@ -204,7 +205,7 @@ def warnings(arguments: BootstrapArguments, coordinator: Coordinator) -> tuple[s
     return tuple(replication.warnings(arguments.cluster, names_by_address))
 
 
-def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
+def begin(arguments: BootstrapArguments, coordinator: Coordinator, defaults_version: int = defaults.CURRENT) -> None:
     """Create the cluster's keys and its record, and give each enrolled host its settings from cluster.yaml."""
     cluster = arguments.cluster
     expected = entries(arguments)
@@ -224,6 +225,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
             ignored_checks=arguments.ignored_checks,
             vip_keys=vip_keys,
             vip_rotated=coordinator.clock(),
+            defaults_version=defaults_version,
         )
     )
     if cluster.external_cas:
@@ -232,7 +234,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator) -> None:
     for host in coordinator.records.hosts():
         entry = next((entry for entry in expected if entry.name == host.name), None)
         pool = cluster.node_pool(entry.pool if entry else host.pool_name)
-        updated = msgspec.structs.replace(host, pool=pool)
+        updated = msgspec.structs.replace(host, pool=pool, defaults_version=defaults_version)
         if entry is not None:
             updated = _with_settings(updated, entry)
         if updated != host:

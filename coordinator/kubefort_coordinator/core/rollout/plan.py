@@ -26,6 +26,7 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.phases import new_defaults
 from kubefort_coordinator.core.phases.shift_traffic import shift_traffic_phases
 from kubefort_coordinator.core.rollout.gate import CheckCluster, HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
@@ -164,12 +165,26 @@ def sections(
             section.append(gate)
         if checks_connectivity:
             section.extend(feature.phases(coordinator, hooks.BeforeBatch(batch, done)))
-        if is_control_plane and interrupts_api:
-            section.extend(shift_traffic_phases(coordinator, batch[0], done))
+        outdated = () if is_rollback else _with_new_defaults(options, batch, control_planes)
+        if is_control_plane and (interrupts_api or outdated):
+            section.extend(shift_traffic_phases(coordinator, batch[0], _never if outdated else done))
+        if outdated:
+            section.append(new_defaults.phase_for(coordinator, outdated))
         section.extend(step_of(batch))
         if checks_connectivity:
             section.extend(feature.phases(coordinator, hooks.AfterBatch(batch, options.gate)))
     return RolloutSections([gates.baseline_phase()], control_plane_section, worker_section, [gates.final_gate()])
+
+
+def _never(name: str) -> bool:
+    return False
+
+
+def _with_new_defaults(options: RolloutOptions, batch: Batch, control_planes: Collection[str]) -> Batch:
+    """Return the hosts of a batch that also get the newest defaults. A control-plane host must be alone for that."""
+    if len(batch) > 1 and any(name in control_planes for name in batch):
+        return ()
+    return tuple(name for name in batch if name in options.new_defaults)
 
 
 @dataclass(frozen=True)
@@ -416,6 +431,8 @@ def resolve[A: RolloutOptions](
 ) -> A:
     """Choose the hosts and their order, note their zones, expand `groups`, and find the workers to skip.
 
+    It also notes the hosts that get the newest defaults on the way.
+
     The hosts are `hosts`, or else those of `options`, or else all. For `first`, see `rollout_order`.
     Raises InvalidInput if a pattern or a selector matches no worker.
     """
@@ -434,6 +451,7 @@ def resolve[A: RolloutOptions](
         groups=_expand_patterns(options.groups, workers),
         skipped=tuple(dict.fromkeys((*options.skipped, *unreachable))),
         skip_unreachable=False,
+        new_defaults=new_defaults.due(coordinator, ordered),
     )
 
 

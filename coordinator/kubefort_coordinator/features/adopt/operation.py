@@ -14,6 +14,7 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact, EtcdMembership, Upgrade
 from kubefort.model.hosts.status import Check, KubeletFiles
 from kubefort.model.operations.operation import AdoptArguments
+from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import CONTROL_PLANE, HostKubelet
 from kubefort.model.text import format_names
 from kubefort.system.paths import PKI
@@ -324,7 +325,7 @@ def begin(arguments: AdoptArguments, coordinator: Coordinator) -> None:
         raise InvalidInput(
             f"cannot read {error.filename}: {error.strerror}", "run `kfctl adopt` on a control-plane host"
         ) from error
-    bootstrap.begin(arguments, coordinator)
+    bootstrap.begin(arguments, coordinator, defaults.FIRST)  # the hosts keep the flags that kubeadm gave them
     # A new generation makes the hosts report again. Their owner may have changed them since an earlier run.
     coordinator.publisher.publish(force=[host.name for host in coordinator.records.hosts()])
 

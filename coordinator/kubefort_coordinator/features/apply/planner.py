@@ -117,7 +117,8 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
 
 def _resolve_file(arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator) -> _ResolvedFile:
     """Parse the file, and work out what its references and omissions mean. Raises InvalidInput."""
-    file, warnings = loader.parse(arguments.content, arguments.name, cluster)
+    defaults_version = coordinator.records.require_cluster().defaults_version
+    file, warnings = loader.parse(arguments.content, arguments.name, cluster, defaults_version)
     file = view.with_secrets(file, coordinator)
     # Replace the paths of the files that kfctl has uploaded with references to the stored copies.
     file = host_files.with_sources(file, lambda source: arguments.stored.get(source, source))
@@ -132,7 +133,7 @@ def _resolve_file(arguments: ApplyArguments, cluster: Cluster, coordinator: Coor
     # A complete file removes what it omits, with some exceptions.
     effective_cluster, effective_hosts = view.in_effect(cluster, coordinator.hosts.members())
     running = view.as_file(effective_cluster, effective_hosts)
-    written, kept_settings = loader.with_kept(written, cluster)
+    written, kept_settings = loader.with_kept(written, cluster, defaults_version)
     file, kept_hosts = omissions.with_kept_hosts(running, file)
     kept = [f"{path}: {reason}" for path, reason in kept_settings]
     kept += kept_hosts

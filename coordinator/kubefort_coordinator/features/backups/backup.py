@@ -13,6 +13,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system import file_status, files, paths
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord, RoutesRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
@@ -113,7 +114,9 @@ def restore(state_files: Mapping[str, bytes], directory: Path, address: str) -> 
     _require_no_state(directory)
     files.make_directory(directory, 0o700)
     with backup_file.opened(directory, state_files[DATABASE]) as store:
-        former_address = Records(store).settings().address
+        records = opening.read_only(store)
+        opening.require_readable(records)
+        former_address = records.settings().address
     database = _as_restored(state_files[DATABASE], directory, address, "was restored from a backup")
     for name, content in state_files.items():
         if name not in (DATABASE, backup_file.SNAPSHOT_RECORD):
@@ -154,7 +157,7 @@ def roll_back(directory: Path) -> None:
     if not _is_too_new(database):
         return
     with contextlib.closing(SqliteStore(before_migration)) as store:
-        records = Records(store)
+        records = opening.read_only(store)
         address = records.settings().address
         upgrade_ids = [host.self_upgrade.id for host in records.hosts() if host.self_upgrade]
     if not any(_is_rolled_back(directory, upgrade_id) for upgrade_id in upgrade_ids):

@@ -26,7 +26,7 @@ from kubefort.system import file_status, files, paths
 
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.state.audit import SPOOL
-from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.helm import WORKSPACE
@@ -176,7 +176,7 @@ def contents(directory: Path, snapshot: SnapshotRecord | None = None) -> dict[st
         state_files.setdefault(name, content)
 
     with opened(directory, state_files[DATABASE]) as store:
-        receipt = backup_coverage.receipt(state_files, Records(store), time.time())
+        receipt = backup_coverage.receipt(state_files, opening.read_only(store), time.time())
     state_files[backup_coverage.RECEIPT] = document.encode(receipt)
     if snapshot is not None:
         state_files[SNAPSHOT_RECORD] = document.encode(snapshot)

@@ -16,6 +16,7 @@ from kubefort.system import file_status, files, paths
 
 from kubefort_coordinator.core.api.authorization import Caller, check_key, require_role
 from kubefort_coordinator.core.pki.keystore import Pki
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.replication import replica_status
@@ -91,7 +92,7 @@ class Trust:
         if not has_replica or is_standalone:
             raise no_copy
         with contextlib.closing(SqliteStore(directory / paths.REPLICA.name)) as store:
-            records = Records(store)
+            records = opening.read_only(store)
             if records.cluster() is None:  # an empty copy must not reject the hosts that it does not know
                 raise no_copy
             yield records, Pki(directory, records.fleet_ca)

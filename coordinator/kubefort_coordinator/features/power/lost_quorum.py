@@ -24,10 +24,10 @@ from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.state.store import Store
-from kubefort_coordinator.core.state.store.sqlite import copy_database
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.features.backups import backup_file
 from kubefort_coordinator.features.power import guards, outage, switch
 from kubefort_coordinator.features.power.bmc.call import PowerError
@@ -45,7 +45,7 @@ class ReplicaAccess(Protocol):
     """What this module needs of features.replication.replica.Replica."""
 
     @property
-    def store(self) -> Store: ...
+    def store(self) -> SqliteStore: ...
     @property
     def config(self) -> Coordinators: ...
     @property
@@ -96,7 +96,7 @@ class LostQuorum:
             # Another coordinator may have taken over, or an operator's last "off" may have reached only etcd.
             await replica.in_thread(lambda: replica.require_no_competing_leader(LEADER_CHECK_TIMEOUT_S))
             await replica.in_thread(replica.catch_up_without_quorum)
-            records = Records(replica.store)
+            records = opening.read_only(replica.store)
             hosts = [host for host in _member_hosts(records) if host.name in off_hosts and self._may_start(host)]
             await asyncio.gather(*(self._power_on(records, host) for host in hosts))
         finally:
@@ -108,7 +108,7 @@ class LostQuorum:
         The first attempt assumes that the other hosts have lost power if this host has. The readings then correct
         `_lost_power`. If no host may be powered on, this writes the NO_OUTAGE file.
         """
-        records = Records(replica.store)
+        records = opening.read_only(replica.store)
         members = _member_hosts(records)
         other_hosts = [host for host in members if host.address != replica.config.address]
         is_first_attempt = not self._lost_power

@@ -18,6 +18,7 @@ from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.engine.phase import Wait
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.etcd_repair import defragment_phases as steps
 from kubefort_coordinator.features.replication.replica import Replica
@@ -48,7 +49,7 @@ class FullEtcd:
     async def repair_if_due(self, replica: Replica) -> None:
         """Free space if an attempt is due and etcd is full. Raises KubefortError if etcd does not respond."""
         config = replica.initial_config
-        record = Records(replica.store).cluster()
+        record = opening.read_only(replica.store).cluster()
         if record is None or record.cluster.external_etcd:
             return
         if self._due is None:
@@ -61,7 +62,7 @@ class FullEtcd:
             async with EtcdClient(*replica.access()) as etcd:
                 if await etcd.full_members():
                     self._note_revision(await etcd.revision())
-                    repair = _free_space(etcd, Records(replica.store), config, self._defragmented)
+                    repair = _free_space(etcd, opening.read_only(replica.store), config, self._defragmented)
                     event_message = await within(steps.DefragmentEtcd.deadline, repair)
                     if event_message:  # only a leader can record an event
                         await replica.in_thread(lambda: replica.leave_note(event_message))

@@ -23,7 +23,7 @@ from kubefort.system.sd_notify import notify
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
@@ -97,6 +97,7 @@ class LeaderElection:
     async def _run_standalone(self) -> None:
         """Serve from SQLite until the state must migrate to etcd, and then turn the database into a replica's."""
         with contextlib.closing(self.make(None)) as coordinator:
+            opening.require_readable(coordinator.records)
             await self._serve(coordinator)
         move(self.directory, paths.DATABASE, paths.REPLICA)
 
@@ -144,7 +145,7 @@ class LeaderElection:
                 replica.require_no_competing_leader(COMPETING_LEADER_S)
                 replica.catch_up_without_quorum()
         with contextlib.closing(SqliteStore(self.directory / paths.REPLICA.name)) as store:
-            Records(store).require_cluster()
+            opening.read_only(store).require_cluster()
 
     async def _participate(self, replica: Replica) -> bool:
         """Follow the leader, and lead for at most one term. Return whether the state was handed over to this host."""
@@ -191,6 +192,7 @@ class LeaderElection:
         """Serve for one term as the leader, and hand the state over to this host if it must leave etcd."""
         address = replica.config.address
         with contextlib.closing(self.make(replica.store)) as coordinator:
+            opening.require_readable(coordinator.records)
             with coordinator.records.transaction():
                 coordinator.records.put_settings(CoordinatorSettings(address))
                 coordinator.events.record("", "CoordinatorElected", f"the coordinator at {address} is now the leader")

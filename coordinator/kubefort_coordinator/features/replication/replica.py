@@ -26,8 +26,9 @@ from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads
 from kubefort_coordinator.core.operations.stored_files import in_use
 from kubefort_coordinator.core.pki.keystore import SERVICE_KEY, Pki
+from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.core.state.store import Store
+from kubefort_coordinator.core.state.store import Store, migrations
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.core.util.disk_space import RESERVE_BYTES
 from kubefort_coordinator.features.backups.backup_coverage import RECEIPT
@@ -139,7 +140,7 @@ class Replica:
         # The first entries of an epoch replace all records, which says nothing about the snapshots.
         follows_this_log = self.store.applied_index.last > 0
         recorded_files = []
-        if follows_this_log:
+        if follows_this_log and not migrations.is_outdated(self.store):
             snapshot_files = self._directory.glob(f"snapshots/*{SNAPSHOT_SUFFIX}")
             recorded_files = [file for file in snapshot_files if self._is_recorded(file)]
         head = self.store.catch_up()
@@ -160,7 +161,7 @@ class Replica:
         self._next_cleanup = time.monotonic() + CLEANUP_INTERVAL_S
         try:
             Uploads(self._directory / UPLOADS).expire()
-            records = Records(self.store)
+            records = opening.read_only(self.store)
             address = self.config.address
             for host in records.control_plane_hosts():
                 if host.address == address:
@@ -176,7 +177,7 @@ class Replica:
 
     def _campaign_delay_s(self) -> float | None:
         """Return for how long this coordinator lets the others campaign first, or None if it must never lead."""
-        records = Records(self.store)
+        records = opening.read_only(self.store)
         config = self.config
         hosts_by_address = {host.address: host for host in records.control_plane_hosts()}
         this_host = hosts_by_address.get(config.address)
@@ -268,7 +269,7 @@ class Replica:
 
     def _may_start_log(self) -> bool:
         """Return whether this replica may start an empty log: only the migrated state has this epoch already."""
-        record = Records(self.store).cluster()
+        record = opening.read_only(self.store).cluster()
         return record is not None and record.store_epoch == self.initial_config.epoch
 
     def access(self) -> EtcdAccess:

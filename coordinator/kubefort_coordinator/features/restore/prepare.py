@@ -20,7 +20,7 @@ from kubefort.model.network.service_addresses import ServiceLoadBalancer, parse_
 from kubefort.model.operations.restore import RestoreClusterArguments, RestorePlan, RestoreRequest, StoredState
 from kubefort.model.releases.bundle import read_manifest
 from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, HostEntry, VirtualIP
-from kubefort.model.text import format_names
+from kubefort.model.text import format_names, printable
 from kubefort.model.versions import parse
 from kubefort.system import files
 from msgspec.structs import replace
@@ -29,7 +29,13 @@ from kubefort_coordinator.core.api import bundle_admission, claims
 from kubefort_coordinator.core.api.enrolment import check_families, check_unique
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import require_image
-from kubefort_coordinator.core.desired.render import free_pod_index, node_of, run_modes, running_version
+from kubefort_coordinator.core.desired.render import (
+    defaults_for_new_host,
+    free_pod_index,
+    node_of,
+    run_modes,
+    running_version,
+)
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord, LabelsAndTaints
@@ -211,6 +217,8 @@ def _describe_origin(coordinator: Coordinator, opened: _OpenedBackup, coordinato
     notes = [f"the backup from {saved_at} is {opened.local.name}", cluster_note, *opened.local.notes]
     if opened.unverified_warning is not None:
         notes.append(opened.unverified_warning)
+    for error in coordinator.records.unreadable_operations().values():
+        notes.append(f"the history omits an operation that succeeded: {printable(error)}")
     return notes
 
 
@@ -441,6 +449,7 @@ def _new_host_record(coordinator: Coordinator, lost: list[HostRecord], request: 
         ignored_checks=request.ignored_checks,
         enrolled=coordinator.clock(),
         untainted=any(host.untainted for host in lost),  # the pods of that host need a place
+        defaults_version=defaults_for_new_host(record, coordinator.records.control_plane_hosts()),
     )
     for host in lost:
         if host.name == new_host.name:

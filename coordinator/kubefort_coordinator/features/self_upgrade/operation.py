@@ -72,6 +72,11 @@ def _coordinator_hosts(arguments: SelfUpgradeArguments, coordinator: Coordinator
     return [host.name for host in hosts if address == host.address or address in host.facts.addresses]
 
 
+def resolve(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> SelfUpgradeArguments:
+    """Choose the hosts and their order. A self-upgrade restarts no component, so it brings no new defaults."""
+    return replace(rollout.resolve(arguments, coordinator), new_defaults=())
+
+
 def check(arguments: SelfUpgradeArguments, coordinator: Coordinator) -> None:
     """Raise an error if the new or rollback packages are missing, or the coordinator would not be upgraded."""
     coordinator.records.require_bootstrapped_cluster()
@@ -151,7 +156,7 @@ OPERATION_TYPE: OperationType[SelfUpgradeArguments] = OperationType(
     phases=phases,
     hosts=lambda arguments: arguments.hosts,
     needs=concurrency.ROLLING,
-    admission=Admission(resolve=rollout.resolve, check=check),
+    admission=Admission(resolve=resolve, check=check),
     preview=Preview(warnings=rollout.warnings),
     lifecycle=Lifecycle(on_end=ended),
     resumption=Resumption(revalidate=rollout.check, repeated_phases=(LeaveEtcd.name,)),
@@ -240,7 +245,7 @@ class InstallPackages(BatchPhase):
             if coordinator.sessions.version_of(name) == self.version:
                 return None
             coordinator.hosts.require_unpaused(name)
-            # The new agent may reconfigure and restart etcd.
+            # The new agent may be faulty, and stop etcd.
             members = etcd_repair.reported(coordinator)
             if name in members:
                 quorum_blocker = stop_blocker(tuple(members.values()), members[name].id)

@@ -4,9 +4,12 @@ from typing import Literal
 
 import msgspec
 
-from kubefort.model.document import Document
+from kubefort.errors import MALFORMED, InvalidInput, describe_bug
+from kubefort.migrations import chain
+from kubefort.model.document import Document, Object, decode, encode
 from kubefort.model.network.service_addresses import ServiceAddress
 from kubefort.model.network.tunnel import TunnelUse
+from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster, Role, Taint, VirtualIP
 from kubefort.model.settings.keys import Key
 from kubefort.model.settings.removed_flags import in_version
@@ -221,6 +224,7 @@ class NodeSpec(Document, frozen=True):
         tunnel: How a host that announces its pod range still uses the tunnel, while other hosts may not announce.
         accepted_data: The tokens of the losses in NodeStatus.missing_data that an operator has accepted.
         modules: The kernel modules that the add-ons need.
+        defaults_version: See kubefort.model.settings.defaults.
     """
 
     generation: int
@@ -262,6 +266,7 @@ class NodeSpec(Document, frozen=True):
     tunnel: TunnelUse = ""
     accepted_data: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
+    defaults_version: int = defaults.FIRST
 
     def reaches(self, stage: Stage) -> bool:
         """Return whether the desired stage is `stage` or later."""
@@ -326,3 +331,13 @@ class NodeSpec(Document, frozen=True):
         """Return all control-plane nodes, including this one, sorted by name."""
         nodes = [node for node in (self.node, *self.peers) if node.role == CONTROL_PLANE]
         return tuple(sorted(nodes, key=lambda node: node.name))
+
+
+def decode_stored(data: bytes, what: str) -> NodeSpec:
+    """Decode a spec that this version of Kubefort or an earlier one has stored. Raises InvalidInput."""
+    spec = decode(data, Object, what)
+    try:
+        chain.migrate_spec(spec)
+    except MALFORMED as error:
+        raise InvalidInput(f"{what}: {describe_bug(error)}") from error
+    return decode(encode(spec), NodeSpec, what)

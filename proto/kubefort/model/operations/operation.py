@@ -92,6 +92,7 @@ class RolloutOptions(Document, frozen=True, kw_only=True):
         splits: The coordinator adds to these while the operation runs.
         zones: Zone → all its workers, for each zone with one of `hosts`. Those without a zone have the key "". It is
             empty if no worker has a zone. The coordinator fills this in.
+        new_defaults: The hosts that also get the flags and files of this Kubefort version. The coordinator fills it in.
     """
 
     hosts: tuple[str, ...] = ()
@@ -102,6 +103,7 @@ class RolloutOptions(Document, frozen=True, kw_only=True):
     skip_unreachable: bool = False
     splits: tuple[Split, ...] = ()
     zones: dict[str, tuple[str, ...]] = {}
+    new_defaults: tuple[str, ...] = ()
 
     def applied_to[R: RolloutOptions](self, arguments: R) -> R:
         """Return `arguments` with these options. It keeps its own `hosts`."""

@@ -120,6 +120,15 @@ class Records:
         self._note_change(kind, name)
         return existed
 
+    def read_all(self) -> None:
+        """Decode every record but those of the features. Raises InvalidInput for the first that cannot be read."""
+        self._decode_all("settings", CoordinatorSettings)
+        for read in (self.fleet_ca, self.cluster, self.services, self.routes):
+            read()
+        for read_list in (self.hosts, self.operators, self.tokens, self.csrs, self.operations):
+            read_list()
+        self.spec("")  # all specs are decoded together
+
     def settings(self) -> CoordinatorSettings:
         """Return the coordinator's settings. Raises KubefortError before `setup` has run."""
         settings = self.get("settings", "settings", CoordinatorSettings)
@@ -318,6 +327,10 @@ class Records:
     def operations(self) -> list[OperationRecord]:
         """Return all operations, in the order in which they were started or last resumed."""
         return self._operations.all()
+
+    def unreadable_operations(self) -> dict[str, str]:
+        """Return ID → error for the operations that have succeeded, and that `operations` omits as unreadable."""
+        return self._operations.unreadable()
 
     def running(self) -> list[OperationRecord]:
         """Return the operations that have the status "running", in the order of `operations`."""

@@ -86,6 +86,7 @@ class ClusterChanges(TypedDict, total=False):
     tunnel: TunnelUse
     core_objects: tuple[str, ...]
     removed_gates: dict[str, int]
+    defaults_version: int
 
 
 class HostChanges(TypedDict, total=False):
@@ -141,3 +142,4 @@ class HostChanges(TypedDict, total=False):
     bmc: Bmc | None
     pool: NodePool | None
     pool_leftovers: PoolLeftovers | None
+    defaults_version: int

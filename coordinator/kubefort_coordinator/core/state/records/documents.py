@@ -24,6 +24,7 @@ from kubefort.model.network.tunnel import TunnelUse
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.reports.overview import IdentityState, SigningRequest
+from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import (
     Cluster,
     ComponentSettings,
@@ -263,6 +264,7 @@ class ClusterRecord(Document, frozen=True):
         removed_endpoint: The address of the last host that was removed while it was the API endpoint, or "".
         removed_gates: The feature gates that hosts omit; see kubefort.model.settings.removed_flags.Gates.
         refused_writes: The objects that a repair could not update; see core.phases.writes.
+        defaults_version: That of the cluster's creation; see kubefort.model.settings.defaults.
     """
 
     cluster: Cluster
@@ -305,6 +307,7 @@ class ClusterRecord(Document, frozen=True):
     newer_snapshot: str = ""
     data_accepted: bool = False
     refused_writes: tuple[str, ...] = ()
+    defaults_version: int = defaults.FIRST
 
     @property
     def in_effect(self) -> Cluster:
@@ -374,6 +377,7 @@ class HostRecord(Document, frozen=True):
         pool: The host's node pool, with the settings that this host has received. Nothing else is evidence of its pool.
         pool_leftovers: Set from a change of `pool` until the Node has the new labels and taints.
         labels, taints: The host's own. `node_labels` and `node_taints` include those of its pool.
+        defaults_version: Decides the host's flags and files; see kubefort.model.settings.defaults.
     """
 
     name: str
@@ -427,6 +431,7 @@ class HostRecord(Document, frozen=True):
     bmc: Bmc | None = None
     pool: NodePool | None = None
     pool_leftovers: PoolLeftovers | None = None
+    defaults_version: int = defaults.FIRST
 
     @property
     def pool_name(self) -> str:

@@ -4,10 +4,14 @@
     phase/ID/POSITION    a phase that has changed since the whole record was written
 
 A rollout of 5,000 hosts has 10,000 phases, so the start or end of a phase must not rewrite or decode all of them.
+
+History cannot stop a cluster: an unreadable record of an operation that has succeeded is kept, and skipped.
 """
 
+import json
 from dataclasses import dataclass, field
 
+from kubefort.errors import MALFORMED, InvalidInput
 from kubefort.model.document import decode, encode
 from kubefort.model.operations.operation import PhaseState
 from kubefort.model.operations.phases import changed_positions, with_phases
@@ -31,6 +35,7 @@ class Operations:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._entries: dict[str, _OperationEntry] | None = None
+        self._unreadable: dict[str, str] = {}
         self._has_uncommitted_writes = False
 
     def committed(self) -> None:
@@ -44,6 +49,11 @@ class Operations:
 
     def all(self) -> list[OperationRecord]:
         return [entry.record for entry in self._loaded().values()]
+
+    def unreadable(self) -> dict[str, str]:
+        """Return ID → error for the records that are skipped."""
+        self._loaded()
+        return self._unreadable
 
     def get(self, id: str) -> OperationRecord | None:
         entry = self._loaded().get(id)
@@ -81,6 +91,10 @@ class Operations:
         """Delete a record within a transaction, and return whether it existed."""
         self._has_uncommitted_writes = True
         self._delete_phases(id, self._loaded().pop(id, None))
+        if self._unreadable.pop(id, None):
+            for name, _ in self._store.items("phase"):
+                if name.startswith(f"{id}/"):
+                    self._store.delete("phase", name)
         return self._store.delete("operation", id)
 
     def _delete_phases(self, id: str, entry: _OperationEntry | None) -> None:
@@ -96,17 +110,41 @@ class Operations:
 
     def _read_entries(self) -> dict[str, _OperationEntry]:
         """Read all operations from the store, and apply to each the phases that have changed since it was written."""
-        phases_by_id: dict[str, dict[int, PhaseState]] = {}
+        phases_by_id: dict[str, dict[str, bytes]] = {}
         for name, body in self._store.items("phase"):
             id, _, position = name.rpartition("/")
-            phases_by_id.setdefault(id, {})[int(position)] = decode(body, PhaseState, f"record phase/{name}")
+            phases_by_id.setdefault(id, {})[position] = body
         entries = {}
+        self._unreadable = {}
         for id, body in self._store.items("operation"):
-            record = decode(body, OperationRecord, f"record operation/{id}")
-            changed_phases = phases_by_id.get(id, {})
-            state = with_phases(record.state, changed_phases.items())
-            entries[id] = _OperationEntry(replace(record, state=state), set(changed_phases))
+            try:
+                entries[id] = _decode_entry(id, body, phases_by_id.get(id, {}))
+            except InvalidInput as error:
+                if not _has_succeeded(body):
+                    raise
+                self._unreadable[id] = error.message
         return entries
+
+
+def _decode_entry(id: str, body: bytes, phase_bodies: dict[str, bytes]) -> _OperationEntry:
+    """Decode an operation with its changed phases, which are given by position. Raises InvalidInput."""
+    record = decode(body, OperationRecord, f"record operation/{id}")
+    changed_phases = {}
+    for position, phase_body in phase_bodies.items():
+        what = f"record phase/{id}/{position}"
+        if not position.isdecimal() or int(position) >= len(record.state.phases):
+            raise InvalidInput(f"{what}: the operation has only {len(record.state.phases)} phases")
+        changed_phases[int(position)] = decode(phase_body, PhaseState, what)
+    state = with_phases(record.state, changed_phases.items())
+    return _OperationEntry(replace(record, state=state), set(changed_phases))
+
+
+def _has_succeeded(body: bytes) -> bool:
+    """Return whether a record that cannot be decoded still says that its operation has succeeded."""
+    try:
+        return bool(json.loads(body)["state"]["status"] == "succeeded")
+    except MALFORMED:
+        return False
 
 
 def _equal_but_for_phases(old: OperationRecord, new: OperationRecord) -> bool:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from kubefort.model.document import Document, decode
 
@@ -16,6 +17,9 @@ class Table[D: Document]:
     record: type[D]
     key: Callable[[D], str]
     order: Callable[[D], float] = lambda record: 0.0
+
+    def __post_init__(self) -> None:
+        TABLES.append(self)
 
     def all(self, records: Records) -> list[D]:
         rows = []
@@ -33,3 +37,7 @@ class Table[D: Document]:
     def delete(self, records: Records, key: str) -> bool:
         """Delete a record, and return whether it existed."""
         return records.delete(FEATURE, f"{self.name}/{key}")
+
+
+TABLES: list[Table[Any]] = []
+"""Every table that has been declared, so that the whole state can be checked before it is used."""

@@ -1,59 +1,54 @@
-"""The store's schema version, and the migrations between versions.
+"""The format of a store, and its conversion to the newest one. kubefort.migrations has the steps.
 
-The version is a document in the store, so it travels with the etcd log and with every backup.
+The format's number is a document in the store, so it travels with the etcd log and with every backup.
 """
 
-from collections.abc import Callable, Sequence
-
 from kubefort import __version__
-from kubefort.errors import Refused
+from kubefort.errors import MALFORMED, InvalidInput, Refused, describe_bug
+from kubefort.migrations import chain
 from kubefort.model.document import decode, encode
 
 from kubefort_coordinator.core.state.store import Store
 
-Migration = Callable[[Store], None]
-
-
-MIGRATIONS: tuple[Migration, ...] = ()
-"""The first function converts version 1 to 2, the second 2 to 3, and so on. Append only.
-
-A migration rewrites raw JSON with `Store.items` and `Store.put`, because the record classes describe only the newest
-version. An older coordinator refuses a migrated store, so the rollback of a self-upgrade uses a copy from before the
-migration; see features.backups.backup.roll_back.
-"""
-
 VERSION_KEY = ("meta", "schema-version")
+WRITER_KEY = ("meta", "kubefort-version")
+"""The version of Kubefort that last read the whole state, and went on to use it."""
+_UNNAMED_WRITER = "0.1.0"
+"""All builds that did not record their version had this one."""
 
 
-def require_supported(store: Store, migrations: Sequence[Migration] = MIGRATIONS) -> int:
-    """Return the store's schema version (1 for a new store). Raises Refused if it is newer than this coordinator."""
+def require_supported(store: Store) -> int:
+    """Return the store's format, which is 1 if it names none. Raises Refused if it is newer than this coordinator."""
     body = store.get(*VERSION_KEY)
-    newest = len(migrations) + 1
-    version = 1 if body is None else decode(body, int, "the store's schema version")
-    if version > newest:
+    version = 1 if body is None else decode(body, int, "the format of the coordinator state")
+    if version > chain.FORMAT:
         raise Refused(
-            f"the coordinator state has schema version {version}, but kubefort-coordinator {__version__} supports "
-            f"versions up to {newest}",
-            "install the newer kubefort-coordinator that wrote this state, or restore a backup from before the upgrade",
+            f"the coordinator state has format {version}, but Kubefort {__version__} reads only up to {chain.FORMAT}",
+            f"nothing was changed; install Kubefort {writer(store)}, which wrote this state, or a later version",
         )
     return version
 
 
+def writer(store: Store) -> str:
+    """Return the version of Kubefort that wrote the state."""
+    body = store.get(*WRITER_KEY)
+    return _UNNAMED_WRITER if body is None else decode(body, str, "the version that wrote the coordinator state")
+
+
 def is_outdated(store: Store) -> bool:
     """Return whether `migrate` would convert existing state."""
-    newest = len(MIGRATIONS) + 1
-    if require_supported(store, MIGRATIONS) == newest:
-        return False
-    return bool(store.items("settings"))  # a store without settings is new
+    return require_supported(store) < chain.FORMAT and bool(store.items("settings"))  # a new store has no settings
 
 
-def migrate(store: Store, migrations: Sequence[Migration] = MIGRATIONS) -> None:
-    """Bring the store to the newest schema version in one transaction. Raises Refused if it is newer than that."""
-    newest = encode(len(migrations) + 1)
-    if store.get(*VERSION_KEY) == newest:
-        return
-    with store.transaction():
-        version = require_supported(store, migrations)
-        for migration in migrations[version - 1 :]:  # the first migration starts from version 1
-            migration(store)
-        store.put(*VERSION_KEY, newest)
+def migrate(store: Store) -> None:
+    """Convert the store to the newest format, within the caller's transaction, and record this version as its writer.
+
+    Raises Refused if the format is newer, and InvalidInput if a record does not have the format that the store names.
+    """
+    version = require_supported(store)
+    try:
+        chain.migrate_store(store, version)
+    except MALFORMED as error:
+        raise InvalidInput(f"cannot convert it from format {version}: {describe_bug(error)}") from error
+    store.put(*VERSION_KEY, encode(chain.FORMAT))
+    store.put(*WRITER_KEY, encode(__version__))

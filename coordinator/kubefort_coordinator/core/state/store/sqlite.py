@@ -4,6 +4,7 @@ import contextlib
 import heapq
 import sqlite3
 import tempfile
+import weakref
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -80,6 +81,10 @@ class SqliteStore:
         path.chmod(0o600)
         files.sync_directory(path.parent)
         self._depth = 0
+
+    def copy_to_memory(self) -> SqliteStore:
+        """Return a store with the same content, whose changes reach no file."""
+        return _MemoryCopy(self._database)
 
     @property
     def is_durable(self) -> bool:
@@ -189,3 +194,13 @@ class SqliteStore:
 
     def close(self) -> None:
         self._database.close()
+
+
+class _MemoryCopy(SqliteStore):
+    """A copy of a database in memory. It need not be closed."""
+
+    def __init__(self, source: sqlite3.Connection) -> None:
+        self._database = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        self._depth = 0
+        weakref.finalize(self, self._database.close)
+        source.backup(self._database)
