@@ -123,6 +123,7 @@ nav:
       - reference/component-settings.md
       - reference/cis.md
       - reference/package.md
+      - reference/compatibility.md
       - reference/ports.md
       - reference/metrics.md
       - reference/alerts.md

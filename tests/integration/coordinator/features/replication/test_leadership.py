@@ -44,7 +44,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
-from kubefort_coordinator.core.state.store import Store, migrations
+from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.power.lost_quorum import LostQuorum
@@ -64,6 +64,7 @@ from kubefort_coordinator.features.replication.replica import CAMPAIGN_DELAY_S, 
 from kubefort_coordinator.features.restore import etcd as restore
 from kubefort_coordinator.main import list_snapshots
 
+from tests.support.coordinator import newer_build
 from tests.support.coordinator.running import ENTRIES, Running, arguments, serving
 from tests.support.coordinator.world import LONG
 from tests.support.servers.etcd import Members
@@ -238,7 +239,7 @@ async def test_self_upgrade_runs_alone_and_returns_to_etcd_once_all_versions_mat
 
 
 async def test_rolled_back_self_upgrade_continues_from_the_state_before_its_migration(
-    cluster: Replicated, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cluster: Replicated, tmp_path: Path
 ) -> None:
     own, rolled_back = cluster.world.host_named("cp-1"), list[Pending]()
     follow = cluster._agent
@@ -254,11 +255,7 @@ async def test_rolled_back_self_upgrade_continues_from_the_state_before_its_migr
     )
     await cluster.wait(lambda _: own.specs[-1].self_upgrade)
     await cluster.stop()
-    newer = (*migrations.MIGRATIONS, lambda store: store.put("cluster", "cluster", b"the new format"))
-    with monkeypatch.context() as patch:
-        patch.setattr(migrations, "MIGRATIONS", newer)
-        for function in (migrations.migrate, migrations.require_supported):
-            patch.setattr(function, "__defaults__", (newer,))
+    with newer_build.running():
         with_features(Coordinator(cluster.state)).close()
     upgrade = own.specs[-1].self_upgrade
     assert upgrade is not None

@@ -19,12 +19,13 @@ from kubefort_coordinator.core.api.authorization import Caller
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, OperationRecord, OperatorRecord
-from kubefort_coordinator.core.state.store import migrations
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord
 from kubefort_coordinator.features.backups import backup, backup_file
 from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import restore_backup, setup
+
+from tests.support.coordinator import newer_build
 
 KEY = encryption.new_key()
 PUBLIC = encryption.public_key(KEY)
@@ -225,18 +226,14 @@ def test_superseded_coordinator_refuses_handshake(original: Coordinator, restore
 
 
 @pytest.fixture
-def migrated(original: Coordinator, monkeypatch: pytest.MonkeyPatch) -> Path:
+def migrated(original: Coordinator) -> Path:
     """Return the directory of a coordinator whose state a newer one migrated during the self-upgrade 7."""
     original.publisher.update_host("cp1", self_upgrade=SelfUpgradeSpec(7, "9.0.0", (), (), 120))
     running = OperationState("self-upgrade-1", "self-upgrade", "Upgrade", "running", ())
     original.records.put_operation(OperationRecord(running, {}))
     original.records.put_operator(OperatorRecord("alice", ("key",), "admin"))
     original.close()
-    newer = (*migrations.MIGRATIONS, lambda store: store.put("cluster", "cluster", b"the new format"))
-    with monkeypatch.context() as patch:
-        patch.setattr(migrations, "MIGRATIONS", newer)
-        for function in (migrations.migrate, migrations.require_supported):
-            patch.setattr(function, "__defaults__", (newer,))
+    with newer_build.running():
         for _ in range(2):  # the second start must not replace the copy
             with_features(Coordinator(original.directory)).close()
     return original.directory
@@ -251,12 +248,12 @@ def test_the_rollback_of_a_self_upgrade_uses_the_state_from_before_its_migration
     assert [each.state.status for each in records.operations()] == ["aborted", "running"], "it reports the rollback"
     admin = Caller(identity.OPERATORS, "alice", "", "key")
     assert authorization.role_of(admin, records) == "viewer", "she may have been revoked since the migration"
-    assert b"the new format" in (migrated / backup_file.MIGRATED).read_bytes()
+    assert newer_build.MARK in (migrated / backup_file.MIGRATED).read_bytes()
 
 
 @pytest.mark.parametrize(("id", "state"), [(7, "installed"), (8, "returning from a later self-upgrade")])
 def test_any_other_downgrade_does_not_return_to_the_old_copy(migrated: Path, id: int, state: str) -> None:
     files.write(migrated.parent / f"self-upgrade-{id}/state", state)
     backup.roll_back(migrated)
-    with pytest.raises(Refused, match="schema version"):
+    with pytest.raises(Refused, match=newer_build.VERSION):
         with_features(Coordinator(migrated))
