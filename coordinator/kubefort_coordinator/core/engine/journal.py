@@ -1,11 +1,12 @@
 """Queries and housekeeping on the journal of operations."""
 
+import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
-from kubefort.model.document import Document, encode
+from kubefort.model.document import Document, encode, encode_request
 from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.operations.phases import with_phases
 from kubefort.model.text import printable_lines
@@ -63,20 +64,26 @@ def without_consent(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 def find_same(records: Records, kind: str, arguments: Document) -> OperationRecord | None:
     """Return the newest started operation of this kind with the same arguments (see `_comparable`), if any."""
-    wanted = _comparable(stored(arguments))
+    wanted = _comparable(arguments)
     for record in reversed(records.operations()):
-        if record.state.kind == kind and not record.deferred and _comparable(record.arguments) == wanted:
-            return record
+        if record.state.kind != kind or record.deferred:
+            continue
+        with contextlib.suppress(msgspec.ValidationError):  # unreadable history is not the same request
+            if _comparable(arguments_of(record, type(arguments))) == wanted:
+                return record
     return None
 
 
-def _comparable(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Return journalled arguments without what may differ between two identical requests.
+def _comparable(request: Document) -> dict[str, Any]:
+    """Return arguments as JSON data, without what may differ between two identical requests.
 
     That is the consent to the losses of drains, the order of hosts, which follows the VIP, the splits of batches,
     the zones, which a kubelet can change, and the hosts that have yet to get new defaults.
     """
+    # Another version of Kubefort may have journalled a default that this one omits.
+    arguments = msgspec.json.decode(encode_request(request), type=dict[str, Any])
     comparable = without_consent(arguments)
+    comparable.setdefault("drain", {})  # a drain that has only a consent equals one without any setting
     comparable["hosts"] = sorted(arguments.get("hosts", ()), key=str)
     comparable["splits"] = ()
     comparable["zones"] = {}
