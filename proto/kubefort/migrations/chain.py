@@ -13,9 +13,15 @@ FORMAT = len(MIGRATIONS)
 def migrate_store(store: Documents, label: int) -> None:
     """Convert coordinator state that is labelled with this format to FORMAT."""
     # Format 2 and the builds before format 1 also wrote the label 1, so v1 and v2 go by what the records contain.
-    first = 0 if label == 1 else label
+    # The label 2 is that of one such build, and never that of format 2.
+    first = 0 if label in (1, 2) else label
     for migration in MIGRATIONS[first:]:
         migration.migrate_store(store)
+
+
+def require_convertible(store: Documents) -> None:
+    """Raise Refused if coordinator state without a label is too old to be converted, or even opened."""
+    v1.require_convertible(store)
 
 
 def migrate_spec(spec: Data) -> None:

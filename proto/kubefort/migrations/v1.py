@@ -116,6 +116,7 @@ def _pin_defaults(store: Documents) -> None:
     """Write down what an omission meant: one coordinator, no probes of silent hosts, and one worker at a time."""
     for _, record in edit(store, "cluster"):
         _pin_settings(_object(record, "cluster"))
+        record["defaultsVersion"] = 0  # so that no omission in a complete cluster.yaml undoes that
     for _, operation in edit(store, "operation"):
         kind = _object(operation, "state").get("kind")
         arguments = _object(operation, "arguments")

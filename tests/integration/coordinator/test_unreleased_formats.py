@@ -35,7 +35,7 @@ from kubefort_coordinator.main import restore_backup
 from tests.support import formats
 
 WITHOUT_SNAPSHOTS = "d3b8c8b4-without-snapshots"
-READABLE = ("59e3aacb", "28b4e52f")
+READABLE = ("59e3aacb", "28b4e52f", WITHOUT_SNAPSHOTS)
 REFUSED = ("d3b8c8b4", "18a3d78")
 HOSTS = ["cp1", "cp2", "cp3", "w1", "w2"]
 
@@ -203,7 +203,7 @@ def test_the_spec_of_an_agent_opens(build: str, tmp_path: Path) -> None:
     assert spec.cluster.component("kube-apiserver").extra_args == {"event-ttl": "2h"}
 
 
-@pytest.mark.parametrize("build", ["28b4e52f"])
+@pytest.mark.parametrize("build", ["28b4e52f", WITHOUT_SNAPSHOTS])
 def test_the_pod_network_stays_installed(build: str, tmp_path: Path) -> None:
     with opened(build, tmp_path) as coordinator:
         (addon,) = coordinator.records.require_cluster().cluster.addons
@@ -214,7 +214,7 @@ def test_the_pod_network_stays_installed(build: str, tmp_path: Path) -> None:
         assert coordinator.pki.stored_file(manifest)
 
 
-@pytest.mark.parametrize("build", ["28b4e52f"])
+@pytest.mark.parametrize("build", ["28b4e52f", WITHOUT_SNAPSHOTS])
 @pytest.mark.parametrize("has_addon_or_snapshot", [True, False])
 def test_no_newer_default_is_turned_on(build: str, tmp_path: Path, *, has_addon_or_snapshot: bool) -> None:
     state = unpack(build, tmp_path)
@@ -236,6 +236,26 @@ def test_a_default_that_the_build_had_stays_on(tmp_path: Path) -> None:
         assert coordinator.records.require_cluster().cluster.dead_host_seconds == 3
 
 
+def test_unfinished_work_keeps_its_progress(tmp_path: Path) -> None:
+    with opened(WITHOUT_SNAPSHOTS, tmp_path) as coordinator:
+        records = coordinator.records
+        rotation = records.require_cluster().rotation
+        assert rotation is not None
+        assert (rotation.keys, rotation.done) == (("front-proxy",), "accept")
+        assert records.require_operation("reboot-13").state.phases[0].status == "running"
+        assert records.require_host("w1").reboot.unresolved == ("/run/reboot-required exists",)
+        assert records.require_operation("configure-4").arguments["fields"] == {"etcd_snapshots": {"retention": 2}}
+
+
+def test_a_phase_of_a_rewritten_operation_does_not_count(tmp_path: Path) -> None:
+    state = unpack(WITHOUT_SNAPSHOTS, tmp_path)
+    with contextlib.closing(SqliteStore(state / "kubefort.db")) as store:
+        for _, phase in edit(store, "phase"):
+            phase["base"] += 1
+    with contextlib.closing(Coordinator(state)) as coordinator:
+        assert coordinator.records.require_operation("reboot-13").state.phases[0].status == "pending"
+
+
 def test_a_baseline_with_unready_workloads_opens(tmp_path: Path) -> None:
     state = unpack("59e3aacb", tmp_path)
     baseline = {"readyPods": {"Deployment default/web": 1}, "nodes": ["w2"]}
@@ -251,6 +271,27 @@ def test_a_baseline_with_unready_workloads_opens(tmp_path: Path) -> None:
             records.require_operation("upgrade-10").tolerated_problems,
         ):
             assert msgspec.to_builtins(kept) == {"nodes": ("w2",)}
+
+
+@pytest.mark.parametrize("build", REFUSED)
+def test_state_that_cannot_be_converted_is_refused_untouched(build: str, tmp_path: Path) -> None:
+    state = unpack(build, tmp_path)
+    before = digests(state)
+    with pytest.raises(Refused) as refusal:
+        Coordinator(state)
+    assert build in refusal.value.hint
+    assert digests(state) == before
+
+
+@pytest.mark.parametrize("build", REFUSED)
+async def test_such_state_in_etcd_is_refused_untouched(build: str, tmp_path: Path) -> None:
+    state = unpack(build, tmp_path)
+    keys = FrozenKeyspace(tmp_path / "etcd.json")
+    before = dict(keys.values)
+    with pytest.raises(Refused) as refusal, leader(keys, tmp_path / "leader.db") as store:
+        Coordinator(state, store)
+    assert build in refusal.value.hint
+    assert keys.values == before
 
 
 @pytest.mark.parametrize("forgotten", ["copies", "records"])

@@ -86,10 +86,16 @@ def drop_after(coordinator: Coordinator, id: str, replanned: Collection[tuple[st
     journalled arguments without consent).
     """
     records = coordinator.records
-    kept, *dropped = starting_at(records, id)
+    kept = records.operation(id)
+    if kept is None:  # it has succeeded, and cannot be read
+        following_ids = (record.state.id for record in records.operations() if record.state.after == id)
+        dropped = starting_at(records, next(following_ids, ""))
+    else:
+        dropped = starting_at(records, kept.state.next)
     if not dropped:
         return
-    journal.update(records, kept, next="")
+    if kept is not None:
+        journal.update(records, kept, next="")
     for record in dropped:
         state = record.state
         records.delete_operation(state.id)
@@ -99,9 +105,10 @@ def drop_after(coordinator: Coordinator, id: str, replanned: Collection[tuple[st
 
     # What remains of the queue no longer fulfils its request ("<planner>:<digest>"). Without the digest, a repeated
     # request does not attach to it.
-    planner_name = kept.request.partition(":")[0]
+    request = (kept or dropped[0]).request
+    planner_name = request.partition(":")[0]
     for record in records.operations():
-        if record.request == kept.request:
+        if record.request == request:
             records.put_operation(msgspec.structs.replace(record, request=planner_name))
 
 
@@ -114,10 +121,10 @@ def drop_outdated(coordinator: Coordinator) -> None:
         record = records.operation(id)
         if record is None or record.state.status == "running":
             continue
-        predecessor = records.require_operation(record.state.after)
         is_superseded = journal.resume_blocker(records, record) is not None
-        if is_superseded or _has_stopped_for_good(records, predecessor):
-            drop_after(coordinator, predecessor.state.id)
+        predecessor = records.operation(record.state.after)  # None if it has succeeded, and cannot be read
+        if is_superseded or (predecessor is not None and _has_stopped_for_good(records, predecessor)):
+            drop_after(coordinator, record.state.after)
 
 
 def _has_stopped_for_good(records: Records, record: OperationRecord) -> bool:

@@ -127,10 +127,8 @@ def _is_new_since_upgrade_stopped(configure: ConfigureArguments | None, coordina
         return False
     if started_upgrades[-1].status not in ("failed", "paused", "aborted"):
         return False
-    was_queued = any(
-        operation.deferred and operation.arguments == journal.stored(configure) for operation in operations
-    )
-    return not was_queued
+    queued = [operation for operation in operations if operation.deferred and operation.state.kind == "configure"]
+    return all(journal.arguments_of(operation, ConfigureArguments) != configure for operation in queued)
 
 
 def _is_valid_now(change: ConfigureArguments, coordinator: Coordinator) -> bool:

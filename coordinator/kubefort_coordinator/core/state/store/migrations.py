@@ -20,6 +20,8 @@ _UNNAMED_WRITER = "0.1.0"
 def require_supported(store: Store) -> int:
     """Return the store's format, which is 1 if it names none. Raises Refused if it is newer than this coordinator."""
     body = store.get(*VERSION_KEY)
+    if body is None:
+        chain.require_convertible(store)
     version = 1 if body is None else decode(body, int, "the format of the coordinator state")
     if version > chain.FORMAT:
         raise Refused(

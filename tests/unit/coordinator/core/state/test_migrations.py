@@ -173,7 +173,12 @@ def test_unreadable_history_is_kept_reported_and_skipped(state: Path, damage: An
         (event,) = [event for _, event in records.events() if event.reason == "OperationUnreadable"]
         assert "upgrade-2" in event.message
         follower = OperationState("upgrade-3", "upgrade", "Upgrade", "paused", (), after="upgrade-2")
-        assert not queue.is_blocked(records, OperationRecord(follower, {}, deferred=True))
+        records.put_operation(OperationRecord(follower, {}, deferred=True))
+        assert not queue.is_blocked(records, records.require_operation("upgrade-3"))
+        queue.drop_outdated(coordinator)
+        assert records.operation("upgrade-3") is not None
+        queue.drop_after(coordinator, "upgrade-2")
+        assert records.operation("upgrade-3") is None
 
 
 def test_a_record_that_does_not_say_that_it_succeeded_is_not_skipped(state: Path) -> None:
