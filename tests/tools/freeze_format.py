@@ -292,7 +292,7 @@ async def _run_agent(host: Host, root: Path) -> None:
         machine.route_file.save()
     StatusPace(machine.path(paths.PACE)).follow(fleet_pb2.Pace(ping_s=10.0, spread_s=5.0))
     resources = desired.resources(spec, HostFacts(containerd_version="1.7.24"))
-    # An undo step may ask a program about the host. No program of this machine may answer.
+    # An undo step may ask a binary about the host. No binary of this machine may answer.
     with patch("asyncio.create_subprocess_exec", side_effect=FileNotFoundError):
         await converge.record_undo_steps(machine, resources, Ledger(machine.path(paths.LEDGER)), adopted=False)
     for record in (paths.SPEC, paths.LEDGER):

@@ -109,7 +109,7 @@ class Runner:
     def _resolve(self, kind: OperationType[Any], arguments: Document, requested_by: str) -> Document:
         resolved: Document = kind.admission.resolve(arguments, self._coordinator)
         if requested_by == "scheduler" and isinstance(resolved, RolloutOptions):
-            return replace(resolved, new_defaults=())  # nobody reads the plan of an unattended rollout
+            return replace(resolved, new_defaults=())  # no operator reads the plan of an unattended rollout
         return resolved
 
     def _with_kept_zones(self, kind: OperationType[Any], record: OperationRecord, arguments: Document) -> Document:

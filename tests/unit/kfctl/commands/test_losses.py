@@ -46,7 +46,7 @@ def cluster(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def drains(fake: FakeCoordinator) -> list[dict[str, Any]]:
     """Return the DrainSettings of each request that was not a dry run."""
     requests = fake.requests("StartOperation") + fake.requests("StartPlan")
-    return [json.loads(request.arguments)["drain"] for request in requests if not request.dry_run]
+    return [json.loads(request.arguments).get("drain", {}) for request in requests if not request.dry_run]
 
 
 def confirmations(fake: FakeCoordinator) -> list[Any]:

@@ -181,7 +181,6 @@ def test_setting_that_starts_but_needs_care_is_a_warning(settings: str) -> None:
 @pytest.mark.parametrize(
     ("component", "flag", "value"),
     [
-        (API, "enable-admission-plugins", "AlwaysPullImages"),
         (API, "requestheader-allowed-names", "aggregator"),
         (MANAGER, "controllers", "*,-ttl"),
         (MANAGER, "cluster-signing-kubelet-serving-cert-file", "/etc/kubernetes/pki/ca.crt"),

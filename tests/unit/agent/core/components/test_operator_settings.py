@@ -7,11 +7,11 @@ import msgspec
 import pytest
 from kubefort.config.volumes import default_volumes
 from kubefort.kubeadm.certificates import certificates
-from kubefort.kubeadm.flags import HOST_ADDRESS
+from kubefort.kubeadm.flags import HOST_ADDRESS, combine
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, RUN_MODES
 from kubefort.kubeadm.ports import of_host
 from kubefort.model.hosts.spec import Artifact
-from kubefort.model.settings.cluster import ComponentSettings, RunMode, Volume
+from kubefort.model.settings.cluster import ComponentSettings, FlagValue, RunMode, Volume
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.probes import probes
@@ -52,6 +52,22 @@ def context(name: str, **settings: Any) -> Context:
 def test_default_flags_yield(name: str, given: dict[str, str | None], gone: set[str]) -> None:
     before, after = (dict(component(name, context(name, extra_args=each)).args) for each in ({}, given))
     assert before.keys() - after.keys() == gone
+
+
+@pytest.mark.parametrize(
+    ("enabled", "disabled", "plugins"),
+    [
+        ("DenyServiceExternalIPs", None, "NodeRestriction,DenyServiceExternalIPs"),
+        (("A", "B"), None, "NodeRestriction,A,B"),
+        ("A,NodeRestriction", None, "A,NodeRestriction"),
+        ("A", "B,NodeRestriction", "A"),
+    ],
+)
+def test_admission_plugins_add_to_the_own_one_unless_it_is_disabled(
+    enabled: FlagValue, disabled: FlagValue, plugins: str
+) -> None:
+    extra = {"enable-admission-plugins": enabled, "disable-admission-plugins": disabled}
+    assert combine(API, {"enable-admission-plugins": "NodeRestriction"}, extra)["enable-admission-plugins"] == plugins
 
 
 def test_repeated_flag_keeps_its_order() -> None:
