@@ -15,13 +15,14 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        journey: [quickstart, lived-in, run-modes, disasters, adoption, one-host, add-ons]
+        journey: [quickstart, lived-in, run-modes, disasters, adoption, one-host, self-upgrade, add-ons]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
+          fetch-depth: 0 # the journey self-upgrade builds the last release from its commit
       - name: Free disk space for the lab
         run: sudo rm -rf /usr/local/lib/android /usr/local/.ghcup /usr/share/dotnet /opt/hostedtoolcache
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0

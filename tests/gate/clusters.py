@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.lab import Lab
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
-from tests.support.cluster import checks, run_modes, services, stack, web
+from tests.support.cluster import checks, releases, restores, run_modes, self_upgrade, services, stack, web
 from tests.support.cluster.operator import Operator
 from tests.support.kubeadm import adoption
 
@@ -86,4 +86,33 @@ def one_host(lab: Lab) -> Iterator[Operator]:
     checks.deploy_echo(operator)
     services.apply(operator, services.deployment(tolerant=False), services.budget(1), services.service())
     assert operator.get("node", operator.first.name)["spec"].get("taints") is None
+    yield operator
+
+
+@contextmanager
+def four_hosts_on_the_last_release(lab: Lab) -> Iterator[Operator]:
+    """Give the last release's state a history, and keep an export and a backup that this release has written."""
+    packages = releases.last_release_packages()
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
+    operator.packages = packages
+    extra_args = {"enable-admission-plugins": self_upgrade.OWNERS_PLUGIN}
+    operator.settings["components"] = {"kube-apiserver": {"extraArgs": extra_args}}
+    services.configure(operator, 2)
+    operator.build_from_file()
+    checks.deploy_echo(operator)
+    web.deploy(operator)
+    # Without a CPU request, the pod gets no CPU for seconds on a busy machine, and its visitors time out.
+    site = services.deployment()
+    site["spec"]["template"]["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "500m"}}
+    services.apply(operator, site, services.service())
+    services.wait_for_page(operator, services.address_of(operator))
+
+    (worker,) = operator.workers
+    operator.kfctl("node", "drain", worker.name, "--yes")
+    operator.kfctl("node", "uncordon", worker.name)
+    operator.change({"kubelet": {"maxPods": self_upgrade.MAX_PODS}})
+    operator.first.write(self_upgrade.OLD_EXPORT, operator.first.run("kfctl", "config", "view"))
+    operator.kubectl("create", "secret", "generic", self_upgrade.BACKED_UP_SECRET, "--from-literal=word=kept")
+    operator.first.run("kfctl", "backup", self_upgrade.OLD_BACKUP, env=restores.SECRET, timeout=300)
+    self_upgrade.copy_packages(operator.first)
     yield operator

@@ -21,6 +21,7 @@ from tests.gate.scenarios import (
     restores,
     rollouts,
     run_modes,
+    self_upgrades,
     tenants,
     virtual_ip,
     virtual_machine,
@@ -110,6 +111,16 @@ JOURNEYS = (
             rollouts.the_coordinator_reboots_its_own_host,
             healing.all_hosts_lose_power,
             virtual_machine.a_bare_machine_joins_reboots_and_loses_power,
+        ),
+    ),
+    Journey(
+        "self-upgrade",
+        clusters.four_hosts_on_the_last_release,
+        (
+            self_upgrades.a_package_that_fails_late_is_rolled_back,
+            self_upgrades.a_self_upgrade_restarts_nothing,
+            self_upgrades.the_next_rollout_brings_new_flags,
+            self_upgrades.a_backup_of_the_last_release_restores,
         ),
     ),
 )

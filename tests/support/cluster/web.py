@@ -20,10 +20,13 @@ def deploy(operator: Operator) -> None:
 
 
 @contextlib.contextmanager
-def no_downtime(operator: Operator, what: str) -> Iterator[None]:
-    """Assert that no request fails, no watch event is missed and the PodDisruptionBudget holds during the block."""
+def no_downtime(operator: Operator, what: str, *, writes: float = 20.0, watches: int = 10) -> Iterator[None]:
+    """Assert that no request fails, no watch event is missed and the PodDisruptionBudget holds during the block.
+
+    `writes` is per second, and there are half as many reads.
+    """
     os.sync()  # all hosts share the machine's disk, which may still be writing the files that the test has copied
-    with Load(operator, name=f"load-{time.time():.0f}") as load:
+    with Load(operator, writes=writes, reads=writes / 2, watches=watches, name=f"load-{time.time():.0f}") as load:
         with Available(load, NAME) as available, operator.steps.step(f"{what} under load"):
             yield
         load.settle()
