@@ -321,6 +321,9 @@ async def watch_own_operation(
     if spec is not None and spec.store_epoch:
         # Every control-plane host runs a coordinator, and any of them may lead.
         addresses = [host_port(plane.address, paths.FLEET_PORT) for plane in spec.control_planes()]
+        # After a restore on a new host, the stored spec names only hosts that are lost.
+        if member.fleet_address not in addresses:
+            addresses.append(member.fleet_address)
     async with identity.channel(",".join(addresses), member.identity) as channel:
         try:
             async for answer in FleetServiceStub(channel).WatchOwnOperation(request):

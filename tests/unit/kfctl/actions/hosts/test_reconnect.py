@@ -60,6 +60,17 @@ def test_agent_and_kfctl_follow_a_verified_coordinator(
     assert (paths.IDENTITY / "tls.crt").read_text() == before
 
 
+def test_worker_of_three_lost_coordinators_follows_the_restored_one(
+    kfctl: Kfctl, coordinator: Running, restarted: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paths, "FLEET_PORT", 1)  # closed, like those of the lost hosts
+    lost = tuple(Node(f"cp{number}", f"127.0.0.{number}", "control-plane") for number in (1, 2, 3))
+    spec = NodeSpec(1, Cluster("v1.36.2"), Node("w1", "10.0.0.2", "worker"), "node", peers=lost, store_epoch=1)
+    paths.SPEC.write_bytes(document.encode(spec))
+    assert kfctl("address", "reconnect", f"127.0.0.1:{coordinator.enrolment_port}").exit_code == 0
+    assert (tried(), restarted) == (["127.0.0.1"], [enrolment.AGENT])
+
+
 @pytest.mark.parametrize("case", ["other cluster", "unknown host", "no answer", "dry run"])
 def test_nothing_changes_unless_the_coordinator_accepts_the_host(
     kfctl: Kfctl, coordinator: Running, fake: FakeCoordinator, restarted: list[str], *, case: str, tmp_path: Path
