@@ -6,9 +6,7 @@ as a whole. A complete file sets every setting (see `omissions`).
 """
 
 import json
-import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -17,7 +15,6 @@ from kubefort.config.loader import ClusterFile, WrittenSettings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import canonical, ip_version, split_endpoint
 from kubefort.kubeadm.names import BALANCERS, components_of
-from kubefort.model.document import Document
 from kubefort.model.operations.operation import (
     ConfigureArguments,
     ConvertArguments,
@@ -40,51 +37,16 @@ from kubefort.model.settings.cluster import (
     RunMode,
     Taint,
 )
-from kubefort.model.settings.host_files import is_stored
 from kubefort.model.text import format_names
-from kubefort.redaction.settings import is_secret
 from kubefort.system import signatures
 
 from kubefort_coordinator.core.desired.load_balancers import default_endpoint, endpoint_after
 from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.address_changes.host_addresses import with_endpoint
+from kubefort_coordinator.features.apply.differences import Changes, format_value
 
-HIDDEN = "(hidden)"
-_NOT_SET = "(not set)"
 _DISPLAYED_DIGEST_LENGTH = 12
-
-
-@dataclass
-class Changes:
-    """The `differences` as lines to display, and the `operations` as (kind, arguments) in execution order."""
-
-    differences: list[str] = field(default_factory=list)
-    operations: list[tuple[str, Document]] = field(default_factory=list)
-
-    def note(self, path: str, old: object, new: object) -> None:
-        """Add a line to `differences` if the values differ."""
-        if old != new:
-            self.differences.append(
-                f"{path}: {_format_value(_masked(path, old))} -> {_format_value(_masked(path, new))}"
-            )
-
-    def note_nested(self, path: str, old: object, new: object) -> None:
-        """Add a line for each value that differs, descending into the documents and maps that exist on both sides."""
-        if isinstance(old, Document) and isinstance(new, Document):
-            for setting in msgspec.structs.fields(old):
-                self.note_nested(
-                    f"{path}.{setting.encode_name}", getattr(old, setting.name), getattr(new, setting.name)
-                )
-        elif isinstance(old, dict) and isinstance(new, dict):
-            for key in old | new:
-                if old.get(key) is None and new.get(key) is None:
-                    # `null` removes a default, unlike an omission, so the two are displayed differently.
-                    self.note(f"{path}.{key}", old.get(key, _NOT_SET), new.get(key, _NOT_SET))
-                else:
-                    self.note_nested(f"{path}.{key}", old.get(key), new.get(key))
-        else:
-            self.note(path, msgspec.to_builtins(old), msgspec.to_builtins(new))
 
 
 def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings) -> Changes:
@@ -130,7 +92,7 @@ def _immutable_errors(cluster: Cluster, file: ClusterFile, written: WrittenSetti
         new = getattr(file, setting.name)
         if rules.change == "never" and setting.encode_name in written and old != new:
             hint = rules.hint.format(new)
-            yield f"cannot change {setting.encode_name} from {_format_value(old)} to {_format_value(new)}: {hint}"
+            yield f"cannot change {setting.encode_name} from {format_value(old)} to {format_value(new)}: {hint}"
 
 
 def _host_errors(members: Sequence[HostRecord], file: ClusterFile) -> Iterator[str]:
@@ -582,25 +544,3 @@ def _written_run_mode(file: ClusterFile, written: WrittenSettings, component: st
     if "runMode" not in _written_component_settings(written, component):
         return None
     return file.component(component).run_mode
-
-
-def _masked(path: str, value: object) -> object:
-    """Hide the values that may be secrets. A plan ends up in the logs of pipelines."""
-    if isinstance(value, dict):
-        return {key: _masked(f"{path}.{key}", item) for key, item in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [_masked(path, item) for item in value]
-    if not isinstance(value, str):
-        return value
-    is_file = re.match(r"(nodePools\.[^.]+\.)?files\.", path) is not None
-    is_digest = is_stored(value) or is_file or path.startswith("trustedKeys")
-    if not is_digest and is_secret(tuple(path.split(".")), value):
-        return HIDDEN
-    return value
-
-
-def _format_value(value: object) -> str:
-    """Return text as it is, and anything else, including empty text, as JSON."""
-    if isinstance(value, str) and value:
-        return value
-    return json.dumps(msgspec.to_builtins(value))

@@ -1,5 +1,6 @@
 """Plan `kfctl apply`: validate the file, compare it with the cluster, and check every resulting operation."""
 
+import asyncio
 from typing import NamedTuple
 
 import msgspec
@@ -30,8 +31,8 @@ from kubefort_coordinator.features.addons import drift, own_objects
 from kubefort_coordinator.features.addons import operations as addons
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.address_changes import set_address
-from kubefort_coordinator.features.apply import diff, omissions, version, view
-from kubefort_coordinator.features.apply.diff import Changes
+from kubefort_coordinator.features.apply import diff, node_drift, omissions, version, view
+from kubefort_coordinator.features.apply.differences import Changes
 from kubefort_coordinator.features.nodes import blockers
 from kubefort_coordinator.features.power import settings as power_settings
 from kubefort_coordinator.features.reconfigure import convert, load_balancer, settings
@@ -82,10 +83,11 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     resolved = _resolve_file(arguments, cluster, coordinator)
     changes = _compare_settings(resolved, cluster, coordinator)
+    unchecked = node_drift.add_repairs(changes, coordinator)
     _plan_addons(changes, resolved, arguments, cluster, coordinator)
 
     differences = changes.differences
-    warnings = list(resolved.warnings)
+    warnings = [*resolved.warnings, *unchecked]
     operations = _with_rollout_options(changes.operations, arguments)
     etcd_steps: tuple[EtcdStep, ...] = ()
     target = version.target(resolved.file.kubernetes_version, coordinator, arguments.awaited_bundles)
@@ -296,6 +298,10 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
     return tuple(f"rebootSchedule: {blocker}" for blocker in drain_blockers)
 
 
+async def _refresh_state(coordinator: Coordinator) -> None:
+    await asyncio.gather(drift.refresh_all(coordinator), node_drift.refresh(coordinator))
+
+
 def _identity(arguments: ApplyArguments) -> bytes:
     """Return what makes two requests the same: cluster.yaml, the files that it names, and the flags."""
     flags = msgspec.structs.replace(arguments, name="", content=b"", stored={}, confirmed=(), yes=False)
@@ -311,6 +317,6 @@ PLANNER = Planner(
     identity=_identity,
     predictable=True,
     live_warnings=_schedule_warnings,
-    refresh_state=drift.refresh_all,
+    refresh_state=_refresh_state,
     confirmed=lambda arguments: None if arguments.yes else arguments.confirmed,
 )

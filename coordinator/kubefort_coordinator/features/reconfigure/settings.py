@@ -41,7 +41,7 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
-from kubefort_coordinator.features.reconfigure import convert, node_pools, restart
+from kubefort_coordinator.features.reconfigure import convert, evictions, node_pools, restart
 from kubefort_coordinator.features.reconfigure.cert_sans import AddCertSANs, RemoveCertSANs
 from kubefort_coordinator.features.reconfigure.control_plane_taint import AdmitWorkloads, taint_writes
 from kubefort_coordinator.features.reconfigure.core_components import (
@@ -417,12 +417,7 @@ async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) 
     if retention < old.etcd_snapshots.retention:
         losses.append(Loss("data", f"etcd snapshots expire, except for the newest {retention} of each series"))
 
-    evicting_nodes = node_pools.evicting_hosts(arguments, coordinator)
-    for name, change in arguments.nodes.items():
-        if name not in evicting_nodes and any(taint.effect == "NoExecute" for taint in change.taints):
-            evicting_nodes.append(name)
-    if evicting_nodes:
-        losses.append(Loss("service", f"a NoExecute taint deletes pods at once on {format_names(evicting_nodes)}"))
+    losses += await evictions.losses(arguments, coordinator)
     return losses
 
 

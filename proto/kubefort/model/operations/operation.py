@@ -648,6 +648,14 @@ class EtcdStep(Document, frozen=True):
         return text
 
 
+class Difference(Document, frozen=True):
+    """A setting that a plan changes: its path in cluster.yaml, and its values as JSON data, without secrets."""
+
+    path: str
+    old: object
+    new: object
+
+
 class Plan(Document, frozen=True):
     """The operations that a request needs, in order; empty if there is nothing to change.
 

@@ -49,6 +49,8 @@ class Taint(Document, frozen=True):
     """Taint effect."""
     value: str = ""
     """Taint value."""
+    registration_only: bool = False
+    """Whether a node gets the taint only when it registers, because a driver removes it once the node is ready."""
 
 
 class HostKubelet(Document, frozen=True):
@@ -298,6 +300,10 @@ class NodePool(Document, frozen=True):
     """Flags that override `components.kubelet.extraArgs` in this pool."""
     files: tuple[HostFile, ...] = ()
     """Files that all hosts of this pool get, and no others. Each replaces the entry of `files` with the same path."""
+    sysctls: dict[str, str] = {}
+    """Kernel parameters that override `sysctls` in this pool."""
+    kernel_modules: tuple[str, ...] = ()
+    """Kernel modules that this pool loads besides `kernelModules`."""
 
     @property
     def own_kubelet(self) -> HostKubelet:
@@ -534,6 +540,16 @@ class Cluster(Document, frozen=True):
     """[Pools of workers](../tasks/node-pools.md) with their own labels, taints, kubelet settings and files.
 
     Example: [{name: gpu, taints: [{key: gpu, effect: NoSchedule}], kubelet: {maxPods: 30}}]
+    """
+    sysctls: Annotated[dict[str, str], Setting("rollout", public=True)] = {}
+    """Kernel parameters of every host.
+
+    Example: {vm.max_map_count: "262144"}
+    """
+    kernel_modules: Annotated[tuple[str, ...], Setting("rollout", public=True)] = ()
+    """Kernel modules that every host loads, also at boot.
+
+    Example: [nvme_tcp]
     """
 
     @property
