@@ -98,7 +98,7 @@ class Client:
 
     def __init__(self, operator: Operator, config: Path | None = None, *, redact: bool = False) -> None:
         self._config = config
-        self._coordinator_version = ""  # until it has answered
+        self.coordinator_version = ""  # until it has answered
         self._metadata = (support.REDACT,) if redact else ()
         self._open(operator)
 
@@ -121,14 +121,14 @@ class Client:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 problem = "does not support this command"
-                raise version_skew.misunderstanding(problem, self._coordinator_version) from error
-            raise version_skew.explained(as_user_error(error, self.address), self._coordinator_version) from error
+                raise version_skew.misunderstanding(problem, self.coordinator_version) from error
+            raise version_skew.explained(as_user_error(error, self.address), self.coordinator_version) from error
 
     def _decode[T](self, data: bytes, kind: type[T], what: str) -> T:
         try:
             return document.decode_response(data, kind, what)
         except document.Undecodable as error:
-            raise version_skew.explained(error, self._coordinator_version) from error
+            raise version_skew.explained(error, self.coordinator_version) from error
 
     def _decode_operation(self, data: bytes) -> OperationState:
         return self._decode(data, OperationState, "the coordinator's operation")
@@ -173,7 +173,7 @@ class Client:
             )
         except grpc.aio.AioRpcError:
             return None  # the command itself reports why the coordinator cannot be used
-        self._coordinator_version = answer.version
+        self.coordinator_version = answer.version
         version_skew.warn(answer.version)
         return answer
 
@@ -359,6 +359,12 @@ class Client:
         """Return the running cluster as a cluster.yaml, with references in place of secrets."""
         answer = await self._call(self._stub.GetClusterFile, wire.GetClusterFileRequest())
         return self._decode(answer.file, document.Object, "the coordinator's cluster.yaml")
+
+    async def compare(self, name: str, content: bytes) -> Plan:
+        """Return how a cluster.yaml differs from the cluster, as far as every role may know."""
+        request = wire.CompareClusterFileRequest(name=name, content=content)
+        answer = await self._call(self._stub.CompareClusterFile, request, timeout=START_TIMEOUT_S)
+        return self._decode(answer.plan, Plan, "the coordinator's plan")
 
     async def store_files(self, contents: Mapping[str, bytes], *, dry_run: bool = False) -> dict[str, str]:
         """Store the files that cluster.yaml names. Return name → reference (see kubefort.model.settings.host_files)."""

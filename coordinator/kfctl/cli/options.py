@@ -160,3 +160,6 @@ def confirm(question: str) -> None:
 def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run the asynchronous part of a command. asyncio is imported here to keep help and completion fast."""
     return asyncio.run(work)
+
+
+phases_option = click.option("--show-phases", is_flag=True, help="List the steps of each operation in the plan.")

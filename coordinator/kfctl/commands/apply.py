@@ -8,7 +8,15 @@ from typing import Any
 import click
 lazy from kubefort.model.operations.operation import ApplyArguments, UpgradeArguments
 
-from kfctl.cli.options import ClusterFileOption, Output, ignore_option, mutating, output_option, timeout_option
+from kfctl.cli.options import (
+    ClusterFileOption,
+    Output,
+    ignore_option,
+    mutating,
+    output_option,
+    phases_option,
+    timeout_option,
+)
 from kfctl.cli.source_options import Sources, source_options
 from kfctl.commands.upgrade import bundle_option, upgrade_options
 lazy from kfctl.actions.settings.apply import apply, show
@@ -29,6 +37,7 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
         metavar="ADDON",
         help="Remove this add-on without running its chart's delete hooks. Can be repeated.",
     )
+    @phases_option
     @ignore_option
     @upgrade_options
     @bundle_option
@@ -42,6 +51,7 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(
         *,
         remove_pod_network: bool,
+        show_phases: bool,
         skip_delete_hooks: tuple[str, ...],
         options: UpgradeArguments,
         bundles: tuple[Path, ...],
@@ -65,10 +75,13 @@ def apply_options(function: Callable[..., Any]) -> Callable[..., Any]:
         )
 
         def apply_file(file: Path, output: Output) -> bool:
+            request = options.applied_to(flags)
             if dry_run:
-                show(config, file, sources, output, flags=options.applied_to(flags), directories=bundles)
+                show(config, file, sources, output, flags=request, directories=bundles, with_phases=show_phases)
             else:
-                apply(config, file, sources, timeout, output, flags=options.applied_to(flags), directories=bundles)
+                apply(
+                    config, file, sources, timeout, output, flags=request, directories=bundles, with_phases=show_phases
+                )
             return not dry_run
 
         return function(apply_file=apply_file, **values)
@@ -95,20 +108,21 @@ def command(file: Path, output: Output, apply_file: Callable[[Path, Output], boo
     quick change without a file, use `kfctl config edit`.
 
     Changes roll out to one control-plane host at a time, and then to the workers in batches. A host that fails is
-    reverted, and the rollout pauses if the cluster becomes less healthy than it was at the start. Changes to files on
-    the hosts go to all hosts at once if they need no restart. Add-ons are installed, changed and removed last.
+    reverted, and the rollout pauses if the cluster becomes less healthy than it was at the start. Add-ons are
+    installed, changed and removed last.
 
     A newer kubernetesVersion upgrades the cluster as `kfctl upgrade apply --multi-minor` does, with the same flags for
     bundles, drains and preflight checks. The command prints the plan first, and asks for confirmation if etcd needs an
     upgrade of its own or pods would lose the data in emptyDir volumes.
 
-    Settings that the file omits keep their current values. If the file has `complete: true`, as the output of
-    `kfctl config view` does, they get their defaults instead, and the command asks before it removes anything. An
-    omission never removes a host, data or a key. If the file changes an immutable setting, the command fails before it
-    changes anything.
+    Settings that the file omits keep their current values: objects and maps merge, and a list replaces the old one. If
+    the file has `complete: true`, as the output of `kfctl config view` does, they get their defaults instead. The
+    command asks before it removes anything. An omission never removes a host, data or a key. If the file changes an
+    immutable setting, the command fails before it changes anything.
 
     The coordinator queues the operations that the file needs, and continues if you close kfctl. To follow them again,
-    run the same command or `kfctl operation watch`. If one stops, the rest stay queued until you resume it.
+    run the same command or `kfctl operation watch`. If one stops, the rest stay queued until you resume it. To
+    withdraw a change that has stopped, or waits for its window, apply the old file.
 
     \b
     Examples:

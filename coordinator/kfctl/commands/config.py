@@ -33,12 +33,12 @@ def command() -> None:
 def view(config: Path, output: str) -> None:
     """Print the running cluster as a cluster.yaml.
 
-    The output has every setting and every host, including the changes of other commands. Applying it changes nothing.
-    It has `complete: true`, so applying it later undoes the changes made since.
+    The output has every host, and every setting that differs from its default, including the changes of other
+    commands. Applying it changes nothing. It has `complete: true`, so applying it later undoes the changes made since.
 
-    Files, add-on values, environment variables and credentials appear as references, such as stored:3f2a... A reference
-    works from any machine, but only for this cluster, and until you replace its value. The command needs the role
-    admin.
+    Copied files, add-on values, environment variables and credentials appear as references, such as stored:3f2a... A
+    reference works from any machine, but only for this cluster, and until you replace its value. The command needs the
+    role admin.
 
     \b
     Examples:

@@ -3,17 +3,19 @@
 from pathlib import Path
 
 import click
+from kubefort.errors import Refused
 lazy from kubefort.model.reports.fleet import STATES, HostQuery
 lazy from kubefort.model.reports.overview import HostOverview
 
-from kfctl.cli.options import ClusterFileOption, Output, output_option
+from kfctl.cli.options import ClusterFileOption, Output, output_option, phases_option
 from kfctl.cli.source_options import Sources, source_options
-lazy from kfctl.actions.settings.apply import show
+lazy from kfctl.actions.settings.apply import has_changes, show
 lazy from kfctl.api.client import call
 lazy from kfctl.cli.exit_codes import CHANGES, FAILED
 lazy from kfctl.output.formatting import echo_json
 
 MAX_UNKNOWN = 20
+_EMPTY_FILE = b"{apiVersion: kubefort.dev/v1, kind: Cluster}"
 
 
 @click.command()
@@ -25,14 +27,16 @@ MAX_UNKNOWN = 20
     metavar="FILE",
     help="The cluster.yaml to compare with the cluster.",
 )
+@phases_option
 @source_options
 @output_option
 @click.pass_context
-def command(context: click.Context, file: Path | None, sources: Sources, output: Output) -> None:
+def command(context: click.Context, file: Path | None, sources: Sources, output: Output, *, show_phases: bool) -> None:
     """Show drift, or preview a changed cluster.yaml.
 
-    Without --file, the command shows drift: how each host and add-on differs from its desired state. With --file, it
-    shows what `kfctl apply` would change. It never changes anything.
+    Without --file, the command shows drift: how each host, Node and add-on differs from its desired state. With --file,
+    it shows what `kfctl apply` would change. It never changes anything. Every role can run it, but only an admin's plan
+    compares secrets and local files, and checks the change against the hosts.
 
     The exit code is 0 if there are no changes and 3 if there are changes. It is 1 if no changes were found but the
     state of a host is unknown.
@@ -45,9 +49,16 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
       kfctl plan -f cluster.yaml
     """
     if file is not None:
-        if show(context.obj, file, sources, output):
+        plan = show(context.obj, file, sources, output, with_phases=show_phases)
+        if has_changes(plan):
             context.exit(CHANGES)
-        return
+        if plan.unknown:
+            context.exit(FAILED)
+    else:
+        _show_drift(context, output)
+
+
+def _show_drift(context: click.Context, output: Output) -> None:
     # A Ready host has converged, so it has nothing to show.
     query = HostQuery(states=tuple(state for state in STATES if state != "Ready"))
     overview = call(context.obj, lambda client: client.overview(query))
@@ -58,6 +69,8 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
     for addon in overview.addons:
         if addon.pending:
             changes[f"add-on {addon.name}"] = [addon.pending]
+    if drift := _drift_of_settings(context.obj):
+        changes["cluster"] = drift
     unknown_hosts = [host.name for host in overview.hosts if host.status is None or not host.connected]
 
     if output == "json":
@@ -68,6 +81,14 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
         context.exit(CHANGES)
     if unknown_hosts:
         context.exit(FAILED)
+
+
+def _drift_of_settings(config: Path) -> list[str]:
+    """Return the lost labels and taints, and the unfinished changes. A file that sets nothing shows them."""
+    try:
+        return list(call(config, lambda client: client.compare("", _EMPTY_FILE)).differences)
+    except Refused:  # the bootstrap has not completed, so there are no Nodes to compare yet
+        return []
 
 
 def _pending_changes(host: HostOverview) -> list[str]:

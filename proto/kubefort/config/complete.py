@@ -39,7 +39,7 @@ KEPT_FLAGS = {
 }
 """Component → flag → why it stays."""
 KEPT_KUBELET_FIELDS = {"cgroupDriver": "it cannot change"}
-_HOW_TO_REMOVE = "to remove it, apply a file without `complete`"
+_HOW_TO_REMOVE = "to remove it, write null"
 
 
 def with_kept(
@@ -51,10 +51,18 @@ def with_kept(
     """
     filled = copy.deepcopy(data)
     kept = _keep_settings(filled, current, default, defaults_version)
-    kept += _keep_flags(filled, current)
-    etcd_data_reason = f"{_LOCATES_DATA}; {_HOW_TO_REMOVE}"
-    kept += _keep_access(filled, current, "etcd", PurePosixPath(ETCD_DATA), etcd_data_reason)
+    kept += keep_what_data_needs(filled, current)
     return filled, kept
+
+
+def keep_what_data_needs(data: Object, current: Cluster) -> list[KeptSetting]:
+    """Write into `data` the flags that protect data, and their volumes and files. Return what it had omitted."""
+    kept = _keep_flags(data, current)
+    etcd_volumes = data.get("components", {}).get("etcd", {}).get("extraVolumes")
+    if etcd_volumes != []:  # only that names the volume of etcd's data for removal
+        reason = f"{_LOCATES_DATA}; {_HOW_TO_EMPTY}"
+        kept += _keep_access(data, current, "etcd", PurePosixPath(ETCD_DATA), reason)
+    return kept
 
 
 def all_keys(data: Mapping[str, Any], current: Cluster) -> Object:
@@ -100,6 +108,7 @@ def _protected_settings(current: Cluster, default: Cluster, defaults_version: in
         if reason := SETTINGS[field.name].kept:
             reasons[field.encode_name] = f"{reason}; {_HOW_TO_EMPTY}"
     reasons["etcdSnapshots.recipients"] = f"{KEEPS_KEYS}; {_HOW_TO_EMPTY}"
+    reasons["etcdSnapshots.s3"] = f"the backups outside the cluster would end; {_HOW_TO_REMOVE}"
     if current.etcd_snapshots.retention > default.etcd_snapshots.retention:
         reasons["etcdSnapshots.retention"] = "the default would delete snapshots"
     if current.container_runtime.source == "bundle":

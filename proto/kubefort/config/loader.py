@@ -3,13 +3,13 @@
 The semantic checks are in kubefort.config.validation, which the coordinator also uses.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from kubefort.config import bgp, complete, fields, kubeadm_forms, schema_check, strict_yaml
+from kubefort.config import bgp, complete, fields, kubeadm_forms, partial, schema_check, strict_yaml
 from kubefort.config.problem import ConfigProblem
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
@@ -18,6 +18,7 @@ from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings
 from kubefort.model.settings.defaults import CURRENT
 from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import KNOWN
+from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.versions import minor_only, pinned
 
 WrittenSettings = Mapping[str, Any]
@@ -39,7 +40,7 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
     complete: bool = False
     """Whether the file describes the whole cluster, as the output of `kfctl config view` does. If so, `kfctl apply`
     gives an [omitted setting](../tasks/change-settings.md#what-an-omitted-setting-means) its default. If not, the
-    setting stays as it is."""
+    setting stays as it is, at any depth."""
     kubernetes_version: str = ""
     hosts: tuple[HostEntry, ...] = ()
     """Hosts that `kfctl init` waits for. If empty, the cluster starts with one host, and others join with tokens.
@@ -54,6 +55,10 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
         values = {name: getattr(self, name) for name in Cluster.__struct_fields__}
         values["kubernetes_version"] = self.kubernetes_version or kubernetes_version
         return Cluster(**values)
+
+
+DEFAULTS = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
+"""The settings of a new cluster whose file sets nothing."""
 
 
 def with_position(source: strict_yaml.ParsedYaml, problem: ConfigProblem, name: str) -> str:
@@ -71,31 +76,69 @@ class CheckedFile(NamedTuple):
     warnings: list[str]
 
 
-def problems(
-    content: bytes | str, name: str, current: Cluster | None = None, defaults_version: int = CURRENT
-) -> CheckedFile:
+class Running(NamedTuple):
+    """The cluster to which a file is applied. For `defaults_version`, see kubefort.model.settings.defaults."""
+
+    cluster: Cluster
+    hosts: Sequence[HostEntry] = ()
+    defaults_version: int = CURRENT
+
+
+class ResolvedFile(NamedTuple):
+    """A valid cluster.yaml whose omissions have been resolved against a running cluster.
+
+    Attributes:
+        file: The settings. Those that are not in `written` have their defaults, which mean nothing.
+        written: The file's data, with what it omits and keeps. Its keys tell which settings the file sets.
+        kept: The settings that stay, although the file would remove them.
+    """
+
+    file: ClusterFile
+    written: WrittenSettings
+    kept: list[complete.KeptSetting]
+    warnings: list[str]
+
+
+def problems(content: bytes | str, name: str, current: Cluster | None = None) -> CheckedFile:
     """Check cluster.yaml. Each message starts with `name:line:column: `.
 
-    If `current` (a running cluster) is given, the file need not list every host, and omitted settings keep their
-    current values, unless the file is complete (see `with_kept`). Raises InvalidInput if the content is not valid
-    YAML.
+    If `current` (a running cluster) is given, the file need not list every host, and an omission means what
+    kubefort.config.partial or kubefort.config.complete says. Raises InvalidInput if the content is not valid YAML.
     """
+    checked, _, _ = _check(content, name, Running(current) if current else None)
+    return checked
+
+
+def resolve(content: bytes, name: str, running: Running) -> ResolvedFile:
+    """Validate a cluster.yaml for a running cluster. Raises InvalidInput with all errors."""
+    checked, written, kept = _check(content, name, running)
+    return ResolvedFile(_require_valid(checked, name), written, kept, checked.warnings)
+
+
+def _check(
+    content: bytes | str, name: str, running: Running | None
+) -> tuple[CheckedFile, WrittenSettings, list[complete.KeptSetting]]:
+    current = running.cluster if running else None
     source = strict_yaml.parse(content, name)
     # This also rewrites a version such as 1.36 in `source`. The result is None if there was none to rewrite.
     full_version = _resolve_minor_version(source, current)
     data = source.data
     file: ClusterFile | None = None
+    kept: list[complete.KeptSetting] = []
 
     # Each stage runs only if the earlier ones reported nothing: rewrite kubeadm's forms in `source`, check keys and
     # types, convert to a ClusterFile, and validate what the settings mean.
     reported = kubeadm_forms.normalize(source)
+    if running and isinstance(data, dict) and data.get("complete") is not True:
+        # The flags that an upgrade has dropped are recorded only for a rollback.
+        data = partial.merged(data, in_version(running.cluster), running.hosts)
     if not reported:
         reported = schema_check.problems(data, ClusterFile)
     if not reported:
         try:
             file = msgspec.convert(data, ClusterFile)
-            if current and file.complete:
-                data, _ = with_kept(data, current, defaults_version)
+            if running:
+                data, kept = _with_kept(data, running, is_complete=file.complete)
                 file = msgspec.convert(data, ClusterFile)
         except msgspec.ValidationError as error:
             # schema_check does not detect every error.
@@ -107,11 +150,24 @@ def problems(
         file_to_validate = msgspec.structs.replace(file, kubernetes_version=full_version or file.kubernetes_version)
         reported = _validate_settings(file_to_validate, data, current)
         # Drop the problems of values that only refer to a file stored on the coordinator, which checks the real value.
-        reported = [problem for problem in reported if not is_stored(source.texts.get(problem.path, ""))]
+        references = set(_paths_of_references(msgspec.to_builtins(current))) - source.texts.keys()
+        references.update(_paths_of_references(data))
+        reported = [problem for problem in reported if problem.path not in references]
 
     errors = [with_position(source, problem, name) for problem in reported if problem.severity == "error"]
     warnings = [with_position(source, problem, name) for problem in reported if problem.severity == "warning"]
-    return CheckedFile(file, errors, warnings)
+    return CheckedFile(file, errors, warnings), data, kept
+
+
+def _paths_of_references(data: object, path: str = "") -> Iterator[str]:
+    if isinstance(data, dict):
+        for key, value in data.items():
+            yield from _paths_of_references(value, strict_yaml.child(path, str(key)))
+    elif isinstance(data, (list, tuple)):
+        for index, item in enumerate(data):
+            yield from _paths_of_references(item, strict_yaml.child(path, index))
+    elif isinstance(data, str) and is_stored(data):
+        yield path
 
 
 def _with_encryption_default(file: ClusterFile, data: WrittenSettings) -> ClusterFile:
@@ -165,15 +221,16 @@ def _resolve_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | No
         return None
 
 
-def with_kept(
-    data: WrittenSettings, current: Cluster, defaults_version: int = CURRENT
-) -> tuple[WrittenSettings, list[complete.KeptSetting]]:
-    """Return a complete file with the current values of the settings that it may not omit, and those settings."""
-    default = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
-    return complete.with_kept(dict(data), current, default, defaults_version)
+def _with_kept(
+    data: document.Object, running: Running, *, is_complete: bool
+) -> tuple[document.Object, list[complete.KeptSetting]]:
+    """Return a file with the current values of the settings that it may not drop, and those settings."""
+    if is_complete:
+        return complete.with_kept(data, running.cluster, DEFAULTS, running.defaults_version)
+    return partial.with_kept(data, in_version(running.cluster))
 
 
-def overlay(current: Cluster, file: ClusterFile, explicit: WrittenSettings) -> Cluster:
+def overlay[C: Cluster](current: C, file: ClusterFile, explicit: WrittenSettings) -> C:
     """Return the running cluster with the settings that the file sets. A complete file sets all."""
     if file.complete:
         explicit = complete.all_keys(explicit, current)
@@ -212,14 +269,16 @@ def read(path: Path) -> bytes:
         raise InvalidInput(f"cannot read {path}: {error.strerror}", "check the path and its permissions") from error
 
 
-def parse(
-    content: bytes, name: str, current: Cluster | None = None, defaults_version: int = CURRENT
-) -> tuple[ClusterFile, list[str]]:
+def parse(content: bytes, name: str, current: Cluster | None = None) -> tuple[ClusterFile, list[str]]:
     """Validate cluster.yaml and return it with its warnings. Raises InvalidInput with all errors. See `problems`."""
-    file, errors, warnings = problems(content, name, current, defaults_version)
-    if file is None or errors:
-        raise InvalidInput("\n".join(errors) or f"{name}: file is empty", HINT)
-    return file, warnings
+    checked = problems(content, name, current)
+    return _require_valid(checked, name), checked.warnings
+
+
+def _require_valid(checked: CheckedFile, name: str) -> ClusterFile:
+    if checked.file is None or checked.errors:
+        raise InvalidInput("\n".join(checked.errors) or f"{name}: file is empty", HINT)
+    return checked.file
 
 
 def load(path: Path) -> tuple[ClusterFile, list[str]]:
@@ -228,11 +287,10 @@ def load(path: Path) -> tuple[ClusterFile, list[str]]:
 
 
 def explicit_settings(content: bytes, name: str) -> WrittenSettings:
-    """Return the settings that a valid cluster.yaml sets explicitly, without defaults."""
+    """Return what a cluster.yaml sets explicitly, without defaults. It is empty if the file is no mapping."""
     source = strict_yaml.parse(content, name)
     kubeadm_forms.normalize(source)
-    assert isinstance(source.data, dict)
-    return source.data
+    return source.data if isinstance(source.data, dict) else {}
 
 
 def schema() -> bytes:

@@ -150,6 +150,11 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileResponse.FromString,
                 _registered_method=True)
+        self.CompareClusterFile = channel.unary_unary(
+                '/kubefort.v1.ControlService/CompareClusterFile',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.CompareClusterFileRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.CompareClusterFileResponse.FromString,
+                _registered_method=True)
         self.StoreFile = channel.unary_unary(
                 '/kubefort.v1.ControlService/StoreFile',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.StoreFileRequest.SerializeToString,
@@ -338,6 +343,13 @@ class ControlServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CompareClusterFile(self, request, context):
+        """Compare a cluster.yaml with the running cluster, without its secrets. This stores nothing and runs nothing.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def StoreFile(self, request, context):
         """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference.
         """
@@ -489,6 +501,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.GetClusterFile,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.GetClusterFileResponse.SerializeToString,
+            ),
+            'CompareClusterFile': grpc.unary_unary_rpc_method_handler(
+                    servicer.CompareClusterFile,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.CompareClusterFileRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.CompareClusterFileResponse.SerializeToString,
             ),
             'StoreFile': grpc.unary_unary_rpc_method_handler(
                     servicer.StoreFile,
@@ -1138,6 +1155,33 @@ class ControlService:
             '/kubefort.v1.ControlService/GetClusterFile',
             kubefort_dot_v1_dot_control__pb2.GetClusterFileRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.GetClusterFileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CompareClusterFile(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kubefort.v1.ControlService/CompareClusterFile',
+            kubefort_dot_v1_dot_control__pb2.CompareClusterFileRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.CompareClusterFileResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -75,6 +75,8 @@ class ControlServiceStub:
     """Issue a Kubernetes client certificate for the caller's key, with what else a kubeconfig needs."""
     GetClusterFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.GetClusterFileRequest, _control_pb2.GetClusterFileResponse]
     """Return the running cluster as a cluster.yaml, with references in place of secrets."""
+    CompareClusterFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.CompareClusterFileRequest, _control_pb2.CompareClusterFileResponse]
+    """Compare a cluster.yaml with the running cluster, without its secrets. This stores nothing and runs nothing."""
     StoreFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
     UploadFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.UploadFileRequest, _control_pb2.UploadFileResponse]
@@ -132,6 +134,8 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """Issue a Kubernetes client certificate for the caller's key, with what else a kubeconfig needs."""
     GetClusterFile: _aio.UnaryUnaryMultiCallable[_control_pb2.GetClusterFileRequest, _control_pb2.GetClusterFileResponse]  # type: ignore[assignment]
     """Return the running cluster as a cluster.yaml, with references in place of secrets."""
+    CompareClusterFile: _aio.UnaryUnaryMultiCallable[_control_pb2.CompareClusterFileRequest, _control_pb2.CompareClusterFileResponse]  # type: ignore[assignment]
+    """Compare a cluster.yaml with the running cluster, without its secrets. This stores nothing and runs nothing."""
     StoreFile: _aio.UnaryUnaryMultiCallable[_control_pb2.StoreFileRequest, _control_pb2.StoreFileResponse]  # type: ignore[assignment]
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
     UploadFile: _aio.UnaryUnaryMultiCallable[_control_pb2.UploadFileRequest, _control_pb2.UploadFileResponse]  # type: ignore[assignment]
@@ -324,6 +328,14 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.GetClusterFileResponse, _abc.Awaitable[_control_pb2.GetClusterFileResponse]]:
         """Return the running cluster as a cluster.yaml, with references in place of secrets."""
+
+    @_abc_1.abstractmethod
+    def CompareClusterFile(
+        self,
+        request: _control_pb2.CompareClusterFileRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_control_pb2.CompareClusterFileResponse, _abc.Awaitable[_control_pb2.CompareClusterFileResponse]]:
+        """Compare a cluster.yaml with the running cluster, without its secrets. This stores nothing and runs nothing."""
 
     @_abc_1.abstractmethod
     def StoreFile(

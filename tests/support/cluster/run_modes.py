@@ -48,7 +48,11 @@ def convert(operator: Operator, mode: str, rng: random.Random | None = None) -> 
     checks.nothing_to_change(operator, 240)  # also waits for the agents to reconnect after a power cut
     with operator.steps.step(f"convert everything to {mode}"):
         if mode != MIXED:
-            operator.change(setting(COMPONENTS, mode), timeout=1500)
+            # A host keeps its own run modes unless the file names them.
+            hosts = [
+                {"name": host.name, "runModes": dict.fromkeys(COMPONENTS, mode)} for host in operator.control_planes
+            ]
+            operator.change(setting(COMPONENTS, mode) | {"hosts": hosts}, timeout=1500)
             return
         for host in operator.control_planes:
             for to, components in mixture(rng or random.Random()).items():

@@ -168,6 +168,10 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
         await self._note("StartPlan", request, context)
         return control_pb2.StartPlanResponse(plan=document.encode(self.plan))
 
+    async def CompareClusterFile(self, request: Any, context: Any) -> control_pb2.CompareClusterFileResponse:
+        await self._note("CompareClusterFile", request, context)
+        return control_pb2.CompareClusterFileResponse(plan=document.encode(self.plan))
+
     async def ResumeOperation(self, request: Any, context: Any) -> control_pb2.ResumeOperationResponse:
         await self._note("ResumeOperation", request, context)
         return control_pb2.ResumeOperationResponse(operation=document.encode(self.states[0]))

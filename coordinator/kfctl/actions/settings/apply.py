@@ -9,15 +9,19 @@ from pathlib import Path
 import click
 from kubefort.config import addon_files, host_files, loader, power
 from kubefort.errors import Refused
+from kubefort.migrations import last_release
+from kubefort.model import document
 from kubefort.model.operations.operation import ApplyArguments, Plan, etcd_questions
 from kubefort.model.releases.bundle import read_manifest
 from kubefort.model.reports.fleet import NO_HOSTS
-from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.cluster import Cluster, HostEntry
+from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kfctl.actions.operation import ask_once, assume_yes, follow_queue, try_dry_run
 from kfctl.actions.upgrades import bundles, upgrade_target
 from kfctl.actions.upgrades.upgrade_target import UpgradeTarget
+from kfctl.api import version_skew
 from kfctl.api.client import Client, call
 from kfctl.cli.options import Output, confirm
 from kfctl.cli.source_options import Sources
@@ -38,10 +42,13 @@ def show(
     *,
     flags: ApplyArguments = NO_FLAGS,
     directories: Sequence[Path] = (),
-) -> bool:
-    """Print the changes that the file would make and the operations that make them. Return whether there are any."""
+    with_phases: bool = False,
+) -> Plan:
+    """Print and return the changes that the file would make. Only an admin also gets the operations that make them."""
 
     async def dry_run(client: Client) -> Plan:
+        if (await client.overview(NO_HOSTS)).redacted:
+            return await client.compare(str(file), loader.read(file))
         target = await _upgrade_target(client, file, sources, _to_stderr, directories)
         # A dry run adds no bundle, so tell the coordinator which ones a real run would add.
         awaited = list(target.downloads) if target else []
@@ -49,16 +56,17 @@ def show(
         return await send(client, file, dry_run=True, flags=replace(flags, awaited_bundles=tuple(awaited)))
 
     plan = call(config, dry_run)
-    changed = bool(plan.operations or plan.differences)
     for warning in plan.warnings:
         _to_stderr(f"warning: {warning}")
     if output == "json":
-        echo_json({"changed": changed, **_json_fields(plan)})
-    elif changed:
-        click.echo(_format_plan(plan))
+        echo_json({"changed": has_changes(plan), **_json_fields(plan)})
     else:
-        click.echo("\n\n".join(["No changes.", *_omitted_settings(plan)]))
-    return changed
+        click.echo(_format_plan(plan, with_phases=with_phases))
+    return plan
+
+
+def has_changes(plan: Plan) -> bool:
+    return bool(plan.operations or plan.differences)
 
 
 def apply(
@@ -70,10 +78,11 @@ def apply(
     *,
     flags: ApplyArguments = NO_FLAGS,
     directories: Sequence[Path] = (),
+    with_phases: bool = False,
 ) -> None:
     """Apply the file and follow the operations, which continue if kfctl exits. Raises KubefortError if one fails.
 
-    Unless `flags.yes` is set, ask before the removals of a complete file, the steps of etcd and the losses.
+    Unless `flags.yes` is set, ask before the removals, the steps of etcd and the losses.
     Raises Refused if the answer is no.
     """
     report = reporter(output)
@@ -91,7 +100,7 @@ def apply(
     changes_version = upgrade is not None
     is_plan_printed = False
     if dry_run_plan is not None and (changes_version or dry_run_plan.removals or losses.of(dry_run_plan.operations)):
-        _print_plan(dry_run_plan, output)
+        _print_plan(dry_run_plan, output, with_phases=with_phases)
         is_plan_printed = True
         flags = _with_consent(flags, dry_run_plan, file, output, changes_version=changes_version)
 
@@ -100,7 +109,7 @@ def apply(
         for warning in plan.warnings:
             _to_stderr(f"warning: {warning}")
         if not is_plan_printed:
-            for section in _omitted_settings(plan):
+            for section in (*_differences(plan), *_omitted_settings(plan)):
                 _to_stderr(section)
         if plan.operations:
             await follow_queue(client, plan.operations[0].id, timeout, output, warn_first=True)
@@ -147,7 +156,7 @@ async def _pending_addons(client: Client, plan: Plan) -> list[str]:
 
 
 def _print_result(file: Path, plan: Plan, pending_addons: list[str], output: Output) -> None:
-    changed = bool(plan.operations)
+    changed = has_changes(plan)
     if pending_addons:
         text = f"Applied {file}, but these add-ons are not ready: {', '.join(pending_addons)}."
     elif changed:
@@ -165,7 +174,8 @@ async def preview(client: Client, file: Path, flags: ApplyArguments = NO_FLAGS) 
 
 async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArguments = NO_FLAGS) -> Plan:
     """Store the files that cluster.yaml names, and return the plan. Unless `dry_run` is set, start it."""
-    content, parsed, current = await _read_and_parse(client, file)
+    content, resolved, current = await _read_and_parse(client, file)
+    parsed = resolved.file
     pod_network = parsed.pod_network if current is None else current.pod_network
     addon_contents = addon_files.read(replace(parsed, pod_network=pod_network), file.parent)
     contents = host_files.read(parsed, file.parent, current) | power.read(parsed.hosts, file.parent) | addon_contents
@@ -174,60 +184,85 @@ async def send(client: Client, file: Path, *, dry_run: bool, flags: ApplyArgumen
     return await client.start_plan("apply", request, dry_run=dry_run)
 
 
-async def _read_and_parse(client: Client, file: Path) -> tuple[bytes, loader.ClusterFile, Cluster | None]:
+async def _read_and_parse(client: Client, file: Path) -> tuple[bytes, loader.ResolvedFile, Cluster | None]:
     """Return the content of a valid file, its settings, and those of the cluster (None if there is none yet)."""
     content = loader.read(file)
     overview = await client.overview(NO_HOSTS)
-    if overview.redacted:  # the file would be compared with incomplete settings
-        raise Refused(f"cannot compare or apply {file}: you need the role admin", "run `kfctl operator list`")
-    parsed, _ = loader.parse(content, str(file), overview.cluster)
-    return content, parsed, overview.cluster
+    if overview.redacted:
+        raise Refused(f"cannot apply {file}: you need the role admin", f"to preview it, run `kfctl plan -f {file}`")
+    explicit = loader.explicit_settings(content, str(file))
+    if overview.cluster is None:
+        parsed, warnings = loader.parse(content, str(file))
+        return content, loader.ResolvedFile(parsed, explicit, [], warnings), None
+
+    is_partial = explicit.get("complete") is not True
+    if is_partial and last_release.is_at_most(client.coordinator_version):
+        raise version_skew.misunderstanding("would remove what a partial file omits", client.coordinator_version)
+    hosts: tuple[HostEntry, ...] = ()
+    if is_partial and "hosts" in explicit:  # an entry can omit what its host has
+        export = await client.cluster_file()
+        hosts = document.decode_response(document.encode(export.get("hosts", ())), tuple[HostEntry, ...], "the hosts")
+    return content, loader.resolve(content, str(file), loader.Running(overview.cluster, hosts)), overview.cluster
 
 
 async def _upgrade_target(
     client: Client, file: Path, sources: Sources, note: Callable[[str], None], directories: Sequence[Path]
 ) -> UpgradeTarget | None:
     """Return the version in the file and the bundles to download for it, or None if the cluster has that version."""
-    content, parsed, current = await _read_and_parse(client, file)
+    _, (parsed, written, _, _), current = await _read_and_parse(client, file)
     if current is None or parsed.kubernetes_version in ("", current.kubernetes_version):
         return None
     target = await upgrade_target.choose(
         client, parsed.kubernetes_version, sources, note, directories, multi_minor=True
     )
     # A download must include the image of the file's load balancer, so take those settings from the file.
-    applied = loader.overlay(current, parsed, loader.explicit_settings(content, str(file)))
+    applied = loader.overlay(current, parsed, written)
     wanted = replace(current, load_balancer=applied.load_balancer, components=applied.components)
     if target.downloads:
         bundles.require_download_allowed(replace(current, kubernetes_version=target.downloads[0]))
     return dataclasses.replace(target, cluster=wanted)
 
 
-def _print_plan(plan: Plan, output: Output) -> None:
+def _print_plan(plan: Plan, output: Output, *, with_phases: bool) -> None:
     """Print the plan. The text leaves out the losses, which follow on standard error."""
     if output == "json":
         click.echo(json.dumps(with_defaults({"type": "plan", **_json_fields(plan)})))
     else:
-        click.echo(f"{_format_plan(plan, with_losses=False)}\n")
+        click.echo(f"{_format_plan(plan, with_losses=False, with_phases=with_phases)}\n")
 
 
 def _json_fields(plan: Plan) -> dict[str, object]:
-    return {name: getattr(plan, name) for name in ("differences", "removals", "kept", "operations")}
+    names = ("differences", "changes", "removals", "kept", "unchecked", "unknown", "operations")
+    return {name: getattr(plan, name) for name in names}
+
+
+def _differences(plan: Plan) -> list[str]:
+    return ["\n".join(plan.differences)] if plan.differences else []
 
 
 def _omitted_settings(plan: Plan) -> list[str]:
-    """Return a section each for the settings that stay and that go because the file omits them, if there are any."""
+    """Return a section each for the settings that stay although the file omits them and that go, if there are any."""
     lists = {"Kept, although the file omits them:": plan.kept, "Removed, or reset to the default:": plan.removals}
     return ["\n  ".join([title, *lines]) for title, lines in lists.items() if lines]
 
 
-def _format_plan(plan: Plan, *, with_losses: bool = True) -> str:
-    sections = ["\n".join(plan.differences)]
+def _format_plan(plan: Plan, *, with_phases: bool, with_losses: bool = True) -> str:
+    sections = _differences(plan)
+    if not has_changes(plan):
+        sections.append("No changes in what was checked." if plan.unchecked or plan.unknown else "No changes.")
     for operation in plan.operations:
-        lines = [f"{operation.title}:"]
-        lines += [phase.title for phase in operation.phases]
+        if with_phases:
+            lines = [f"{operation.title}:", *(phase.title for phase in operation.phases)]
+        else:
+            lines = [operation.title]
         lines += [f"Warning: {warning}." for warning in operation.warnings]
         sections.append("\n  ".join(lines))
     sections += _omitted_settings(plan)
     if with_losses:
         sections += losses.sections(losses.of(plan.operations))
+    unchecked = list(plan.unchecked)
+    if plan.unknown:
+        unchecked.append(f"{format_names(plan.unknown)}: state unknown (agent not connected)")
+    if unchecked:
+        sections.append("\n  ".join(["Not checked:", *unchecked]))
     return "\n\n".join(sections)

@@ -206,11 +206,12 @@ class _InitRun:
         flags = replace(apply.NO_FLAGS, basic_addons=self.options.basic_addons)
         preview = await apply.preview(self.client, path, flags)
         lost = losses.of(preview.operations) if preview else ()
-        for section in losses.sections(lost):
+        removals = preview.removals if preview else ()
+        for section in (*(f"Removed: {removal}" for removal in removals), *losses.sections(lost)):
             click.echo(section, err=True)
-        if lost and not self.options.yes:
+        if (lost or removals) and not self.options.yes:
             confirm(f"Apply {path}?")
-        flags = replace(flags, confirmed=tuple(loss.message for loss in lost))
+        flags = replace(flags, confirmed=(*removals, *(loss.message for loss in lost)))
         plan = await apply.send(self.client, path, dry_run=False, flags=flags)
         for operation in plan.operations:
             await self._follow(operation)

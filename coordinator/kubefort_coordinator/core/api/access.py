@@ -77,6 +77,7 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.ControlService/PauseHost": Access(role="operator"),
     "/kubefort.v1.ControlService/IssueKubeconfig": Access(role="admin"),
     "/kubefort.v1.ControlService/GetClusterFile": Access(role="admin", audited=False),
+    "/kubefort.v1.ControlService/CompareClusterFile": Access(role="viewer", audited=False),
     "/kubefort.v1.ControlService/StoreFile": Access(role="admin"),
     # The request that uses the upload is audited instead.
     "/kubefort.v1.ControlService/UploadFile": Access(role="admin", audited=False),

@@ -271,6 +271,9 @@ class Redactor:
             removals=tuple(map(self._redact_text, plan.removals)),
             kept=tuple(map(self._redact_text, plan.kept)),
             etcd_steps=plan.etcd_steps,
+            changes=plan.changes,  # only a viewer's plan has any, and they hide the private values
+            unchecked=tuple(map(self._redact_text, plan.unchecked)),
+            unknown=plan.unknown,
         )
 
     def _redact_event(self, event: Event) -> Event:

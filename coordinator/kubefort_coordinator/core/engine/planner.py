@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from kubefort.errors import Refused
 from kubefort.model.document import Document, encode
-from kubefort.model.operations.operation import EtcdStep, Loss, OperationState, Plan
+from kubefort.model.operations.operation import Difference, EtcdStep, Loss, OperationState, Plan
 from kubefort.model.operations.phases import only_waits
 from kubefort.model.text import first_lines, printable_lines
 
@@ -28,6 +28,7 @@ class Steps:
 
     Only the first operation is checked against the running ones. A later one waits for a conflicting operation.
     If the operator has yet to confirm a removal or a step of etcd (`unconfirmed`), the steps can only be previewed.
+    `withdrawn` are the IDs of the unfinished operations that the request aborts.
     """
 
     operations: tuple[tuple[str, Document], ...]
@@ -37,6 +38,23 @@ class Steps:
     kept: tuple[str, ...] = ()
     unconfirmed: tuple[str, ...] = ()
     etcd_steps: tuple[EtcdStep, ...] = ()
+    changes: tuple[Difference, ...] = ()
+    unchecked: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
+    withdrawn: tuple[str, ...] = ()
+
+    def as_plan(self, states: Sequence[OperationState]) -> Plan:
+        return Plan(
+            tuple(states),
+            differences=self.differences,
+            warnings=self.warnings,
+            removals=self.removals,
+            kept=self.kept,
+            etcd_steps=self.etcd_steps,
+            changes=self.changes,
+            unchecked=self.unchecked,
+            unknown=self.unknown,
+        )
 
 
 @dataclass(frozen=True)
@@ -49,7 +67,8 @@ class Planner[A: Document]:
         refresh_state: Reads from the cluster what `plan` needs to know.
         live_warnings: Returns more warnings, which require querying the cluster.
         confirmed: Returns the messages of the losses that the request confirms, or None if it confirms any.
-        predictable: Whether a dry run can list the phases of later operations before the earlier ones have run.
+        predictable: Whether a dry run can list the phases of an operation before the earlier ones have run. It then
+            also works while another operation is running.
     """
 
     name: str
@@ -71,7 +90,8 @@ async def preview[A: Document](planner: Planner[A], arguments: A, runner: Runner
         kind = runner.kind(kind_name)
         # Only the first operation can be checked against the cluster as it is now. The others would be queued.
         is_first_operation = not states
-        if is_first_operation:
+        must_wait = planner.predictable and _conflicts_with_running(kind, runner, coordinator)
+        if is_first_operation and not must_wait:
             state = await off_loop.run(partial(runner.begin, kind_name, step_arguments, dry_run=True))
         else:
             state = await _preview_queued(kind, step_arguments, coordinator, with_phases=planner.predictable)
@@ -86,7 +106,12 @@ async def preview[A: Document](planner: Planner[A], arguments: A, runner: Runner
         differences += [consequence for consequence in consequences if isinstance(consequence, str)]
         losses = [consequence for consequence in consequences if isinstance(consequence, Loss)]
         states.append(msgspec.structs.replace(state, losses=(*state.losses, *losses)))
-    return Plan(tuple(states), tuple(differences), steps.warnings, steps.removals, steps.kept, steps.etcd_steps)
+    return msgspec.structs.replace(steps.as_plan(states), differences=tuple(differences))
+
+
+def _conflicts_with_running(kind: OperationType[Any], runner: Runner, coordinator: Coordinator) -> bool:
+    running_kinds = [runner.kind(operation.state.kind) for operation in coordinator.records.running()]
+    return any(interruption(running.needs, kind.needs, same_host=True) == "refuse" for running in running_kinds)
 
 
 async def _preview_queued(
@@ -108,7 +133,7 @@ async def require_consent[A: Document](
     confirmed_messages = planner.confirmed(arguments)
     if confirmed_messages is None:
         return
-    request = _request_id(planner, arguments)
+    request = request_id(planner, arguments)
     if any(operation.request == request for operation in coordinator.records.running()):
         return
     steps = await off_loop.run(lambda: planner.plan(arguments, coordinator))
@@ -120,7 +145,7 @@ async def require_consent[A: Document](
     _refuse_if_unconfirmed(unconfirmed)
 
 
-def _request_id[A: Document](planner: Planner[A], arguments: A) -> str:
+def request_id[A: Document](planner: Planner[A], arguments: A) -> str:
     """Return "<planner>:<digest>", by which OperationRecord.request recognizes a repeated request."""
     return f"{planner.name}:{hashlib.sha256(planner.identity(arguments)).hexdigest()}"
 
@@ -134,16 +159,18 @@ def start[A: Document](
     may have changed: the runner resumes the first operation if it is the same, and the rest of the queue is replaced.
     """
     records = coordinator.records
-    request = _request_id(planner, arguments)
+    request = request_id(planner, arguments)
     # A request ID starts with the name of its planner, so these are the operations of this planner's earlier requests.
     earlier = [operation for operation in records.operations() if operation.request.partition(":")[0] == planner.name]
     running = next((operation for operation in earlier if operation.state.status == "running"), None)
-    if running is not None:
+    if running is not None and running.request == request:
+        return Plan(_queue_states(runner, coordinator, running.state.id))
+
+    steps = planner.plan(arguments, coordinator)
+    if running is not None and running.state.id not in steps.withdrawn:
         id = running.state.id
-        if running.request == request:
-            return Plan(_queue_states(runner, coordinator, id))
         if only_waits(running.state, coordinator.clock()):
-            steps = _confirmed_steps(planner, arguments, coordinator)
+            _refuse_if_unconfirmed(steps.unconfirmed)
             # The steps that do not conflict with the waiting operation can start now.
             if started := _start_concurrently(running, steps, requested_by, runner, coordinator):
                 return started
@@ -152,21 +179,15 @@ def start[A: Document](
             f"wait for it with `kfctl operation watch {id}`, or run `kfctl operation abort {id}`",
         )
 
-    steps = _confirmed_steps(planner, arguments, coordinator)
+    _refuse_if_unconfirmed(steps.unconfirmed)
     first_id = None
     with coordinator.publisher.transaction():
+        for id in steps.withdrawn:
+            runner.abort(id)
         _drop_deferred(earlier, steps, coordinator)
         if steps.operations:
             first_id = _journal_queue(steps.operations, runner, coordinator, request=request, requested_by=requested_by)
-    states = () if first_id is None else _queue_states(runner, coordinator, first_id)
-    return Plan(states, steps.differences, steps.warnings, steps.removals, steps.kept, steps.etcd_steps)
-
-
-def _confirmed_steps[A: Document](planner: Planner[A], arguments: A, coordinator: Coordinator) -> Steps:
-    """Plan the request. Raises Refused if the operator has yet to confirm one of its steps."""
-    steps = planner.plan(arguments, coordinator)
-    _refuse_if_unconfirmed(steps.unconfirmed)
-    return steps
+    return steps.as_plan(() if first_id is None else _queue_states(runner, coordinator, first_id))
 
 
 def _refuse_if_unconfirmed(unconfirmed: Sequence[str]) -> None:

@@ -1,8 +1,7 @@
 """Compare a cluster.yaml with the running cluster, and list the operations that remove the differences. Pure.
 
-`file` is the parsed cluster.yaml, in which omitted settings have their defaults. `written` is its raw data, whose keys
-tell which settings it sets. A setting that is not in `written` stays as it is. One that is replaces the current value
-as a whole. A complete file sets every setting (see `omissions`).
+`file` and `written` are those of kubefort.config.loader.ResolvedFile. A setting that `written` lacks stays as it is.
+Any other has its whole new value in `file`. A complete file sets every setting (see `omissions`).
 """
 
 import json
@@ -49,7 +48,14 @@ from kubefort_coordinator.features.apply.differences import Changes, format_valu
 _DISPLAYED_DIGEST_LENGTH = 12
 
 
-def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, written: WrittenSettings) -> Changes:
+def changes(
+    cluster: Cluster,
+    members: Sequence[HostRecord],
+    file: ClusterFile,
+    written: WrittenSettings,
+    *,
+    is_admin: bool = True,
+) -> Changes:
     """Return what `file` changes. `written` holds the settings that the file sets.
 
     Raises InvalidInput that lists every setting that cannot be changed.
@@ -62,7 +68,7 @@ def changes(cluster: Cluster, members: Sequence[HostRecord], file: ClusterFile, 
     if errors:
         raise InvalidInput("\n".join(errors), "revert these settings and re-run the command; nothing was changed")
 
-    plan = Changes()
+    plan = Changes(is_admin=is_admin)
     _plan_power_settings(plan, cluster, members, file, written)
     # The later operations see the hosts, and the endpoint, at their new addresses.
     new_addresses = _plan_addresses(plan, members, file)
@@ -290,7 +296,7 @@ def _plan_configure(
     added_sans = tuple(name for name in file.cert_sans if name not in cluster.cert_sans)
     plan.differences += [f"certSans: add {name}" for name in added_sans]
     removed_sans: tuple[str, ...] = ()
-    if file.complete:
+    if "certSans" in written:
         removed_sans = tuple(name for name in cluster.cert_sans if name not in file.cert_sans)
     plan.differences += [f"certSans: remove {name}" for name in removed_sans]
 
@@ -331,7 +337,7 @@ def _compare_components(
         new = _new_component_settings(cluster, file, written, name)
         for setting in msgspec.structs.fields(ComponentSettings):
             path = f"components.{name}.{setting.encode_name}"
-            plan.note(path, getattr(old, setting.name), getattr(new, setting.name))
+            plan.note_nested(path, getattr(old, setting.name), getattr(new, setting.name))
         if name in interrupted:
             plan.differences.append(f"components.{name}: finish an interrupted change")
         if old != new or name in interrupted:
@@ -350,7 +356,7 @@ def _compare_cluster_fields(
             continue
         old = getattr(cluster, setting.name)
         new = getattr(file, setting.name) if setting.encode_name in written else old
-        plan.note_nested(setting.encode_name, _displayed(setting.name, old), _displayed(setting.name, new))
+        _note_setting(plan, setting.encode_name, setting.name, old, new)
         # A host's record has a field only while a change of it rolls out.
         is_interrupted = any(setting.name in host.fields for host in members)
         if is_interrupted:
@@ -360,17 +366,32 @@ def _compare_cluster_fields(
     return new_values
 
 
-def _displayed(name: str, value: Any) -> object:
-    """Return a setting with digests in place of keys and file contents, and with files as a mapping from their path."""
-    if name == "trusted_keys":
-        return [signatures.fingerprint(key) for key in value]
+def _note_setting(plan: Changes, path: str, name: str, old: Any, new: Any) -> None:
+    """Note the differences in the field `name` of the cluster or of a pool. Keys appear as their fingerprints."""
     if name == "files":
-        return {host_file.path: _with_digest_as_content(host_file) for host_file in value}
-    return value
+        _note_files(plan, path, old, new)
+    elif name == "trusted_keys":
+        plan.note(path, list(map(signatures.fingerprint, old)), list(map(signatures.fingerprint, new)))
+    else:
+        plan.note_nested(path, old, new)
 
 
-def _with_digest_as_content(host_file: HostFile) -> HostFile:
-    if not host_file.content:
+def _note_files(plan: Changes, path: str, old: Sequence[HostFile], new: Sequence[HostFile]) -> None:
+    """Note the differences of files by their path. A changed `content` appears as its digest, and as a diff."""
+    old_by_path = {host_file.path: host_file for host_file in old}
+    new_by_path = {host_file.path: host_file for host_file in new}
+    for file_path in old_by_path | new_by_path:
+        before = old_by_path.get(file_path)
+        after = new_by_path.get(file_path)
+        plan.note_nested(f"{path}.{file_path}", _with_digest_as_content(before), _with_digest_as_content(after))
+        old_text = (before.content if before else None) or ""
+        new_text = (after.content if after else None) or ""
+        if old_text != new_text:
+            plan.note_text(old_text, new_text)
+
+
+def _with_digest_as_content(host_file: HostFile | None) -> HostFile | None:
+    if host_file is None or not host_file.content:
         return host_file
     digest = sha256(host_file.content.encode()).hexdigest()[:_DISPLAYED_DIGEST_LENGTH]
     return msgspec.structs.replace(host_file, content=f"sha256:{digest}")
@@ -386,7 +407,7 @@ def _compare_labels_and_taints(
         host = hosts[entry.name]
         labels = entry.labels if "labels" in written_entry else host.labels
         taints = entry.taints if "taints" in written_entry else host.taints
-        plan.note(f"hosts.{entry.name}.labels", host.labels, labels)
+        plan.note_nested(f"hosts.{entry.name}.labels", host.labels, labels)
         plan.note(f"hosts.{entry.name}.taints", host.taints, taints)
         if labels != host.labels or taints != host.taints:
             node_changes[entry.name] = _node_change(host, labels, taints)
@@ -437,11 +458,8 @@ def _compare_node_pools(
 
 def _note_pool(plan: Changes, old: NodePool, new: NodePool) -> None:
     for setting in msgspec.structs.fields(NodePool):
-        plan.note_nested(
-            f"nodePools.{new.name}.{setting.encode_name}",
-            _displayed(setting.name, getattr(old, setting.name)),
-            _displayed(setting.name, getattr(new, setting.name)),
-        )
+        path = f"nodePools.{new.name}.{setting.encode_name}"
+        _note_setting(plan, path, setting.name, getattr(old, setting.name), getattr(new, setting.name))
 
 
 def _compare_host_pools(

@@ -18,8 +18,8 @@ from msgspec.structs import fields, replace
 
 from kubefort_coordinator.core.desired.load_balancers import kind_of
 
-_KEY_LISTS = ("certSans", "trustedKeys", "etcdSnapshots.recipients")
-"""Lists in which a replaced item counts as a removal. Any other list of plain values must also become shorter."""
+_EDITED_LISTS = ("gateCommand", "addresses", "images", "manifests", "valuesFiles")
+"""Lists in which a replaced item is the same thing with a new value, so that only a shorter list removes something."""
 _MAX_LISTED_NAMES = 20
 
 
@@ -77,28 +77,24 @@ def with_kept_sans(
 ) -> tuple[ClusterFile, list[str]]:
     """Put back the names that stay in `certSans` although the file omits them.
 
-    Only a complete file removes a name, and only one that has never been an address of the API (`endpoint_sans`).
-    Return the resulting file, and a line that lists the kept names, except for the addresses that the API still uses.
+    A name that has ever been an address of the API (`endpoint_sans`) stays. Return the resulting file, and a line that
+    lists the kept names, except for the addresses that the API still uses.
     """
+    if not file.complete and "certSans" not in written:
+        return replace(file, cert_sans=cluster.cert_sans), []
     current_addresses = _api_addresses(cluster)
     file_addresses = _api_addresses(file)
-    omitted = [name for name in cluster.cert_sans if name not in file.cert_sans]
-    if file.complete:
-        api_addresses = set(endpoint_sans) | current_addresses | file_addresses
-        kept = [name for name in omitted if name in api_addresses]
-        reason = "clients may still use these addresses of the API"
-    else:
-        kept = omitted
-        reason = "only a complete file removes a name"
+    api_addresses = set(endpoint_sans) | current_addresses | file_addresses
+    kept = [name for name in cluster.cert_sans if name not in file.cert_sans and name in api_addresses]
 
     # Without an endpoint in the file, and without a virtual IP before or after, the API keeps its address.
     file_decides_addresses = file.complete and bool(file.endpoint or file.vip or cluster.vip)
     addresses_in_use = file_addresses if file_decides_addresses else current_addresses
     kept_but_unused = [name for name in kept if name not in addresses_in_use]
-    file_sets_sans = file.complete or "certSans" in written
     kept_lines = []
-    if kept_but_unused and file_sets_sans:
-        kept_lines.append(f"certSans {format_names(kept_but_unused, _MAX_LISTED_NAMES)}: {reason}")
+    if kept_but_unused:
+        names = format_names(kept_but_unused, _MAX_LISTED_NAMES)
+        kept_lines.append(f"certSans {names}: clients may still use these addresses of the API")
     return replace(file, cert_sans=(*file.cert_sans, *kept)), kept_lines
 
 
@@ -123,9 +119,9 @@ def kept_run_modes(cluster: Cluster, file: ClusterFile) -> list[str]:
 
 
 def removals(running: ClusterFile, file: ClusterFile, written: WrittenSettings, secrets: Collection[str]) -> list[str]:
-    """Return a line for each thing that a complete file takes away. `written` is the file as JSON data.
+    """Return a line for each thing that a file takes away. `file` has all settings, and `written` is its JSON data.
 
-    That is an entry of a map or a list, a whole object, or a value that returns to its default by omission.
+    That is an entry of a map or a list, a whole object, or a value that is emptied, or reset by an omission.
     `secrets` are the values that `kfctl config view` replaces with references.
     """
     # The run mode of an unused load balancer stays as it is (see `kept_run_modes`), so omitting it removes nothing.
@@ -175,11 +171,13 @@ def _removed_parts(path: str, old: Any, new: Any, written: Any) -> Iterator[tupl
                 yield from _removed_parts(f"{path}.{key}", value, new[key], written_map.get(key))
             else:
                 yield f"{path}.{key}", value
-    elif isinstance(old, (tuple, list)) and isinstance(new, (tuple, list)):
+    elif isinstance(old, (tuple, list)) and new is not None:
         written_items = written if isinstance(written, (tuple, list)) else ()
-        yield from _removed_items(path, old, new, written_items)
-    elif written is None and old not in (None, ""):
-        # The value returns to its default by omission. A new value that the file states is a change, not a removal.
+        # A repeated flag can become a single one.
+        new_items = new if isinstance(new, (tuple, list)) else (new,)
+        yield from _removed_items(path, old, new_items, written_items)
+    elif old not in (None, "") and (written in (None, "") or isinstance(old, dict)):
+        # A new value that the file states is a change, not a removal, unless it takes the place of a whole map.
         yield path, old
 
 
@@ -190,10 +188,9 @@ def _removed_items(
     changed_items = [item for item in old if item not in new]
     if not changed_items:
         return
-    has_plain_values = not isinstance(old[0], msgspec.Struct)  # all items have the same type
-    if has_plain_values:
-        # In most lists, a replaced value is a change, so only a shorter list counts as a removal.
-        if len(new) < len(old) or path in _KEY_LISTS:
+    if not all(_has_name(item) for item in (*old, *new)):
+        is_edited = path.rpartition(".")[2] in _EDITED_LISTS and len(new) >= len(old)
+        if not is_edited:
             yield f"{path} ({len(changed_items)} of {len(old)})", changed_items
         return
 
@@ -208,8 +205,15 @@ def _removed_items(
             yield from _removed_parts(item_path, item, new[index], written_item)
 
 
+def _has_name(item: object) -> bool:
+    """Return whether an item of a list is an object of Kubefort's, or one with a name, such as a container."""
+    return isinstance(item, msgspec.Struct) or (isinstance(item, dict) and "name" in item)
+
+
 def _item_name(item: Any) -> str:
     """Return what identifies an object in its list."""
+    if isinstance(item, dict):
+        return str(item["name"])
     if isinstance(item, Taint):
         return f"{item.key}:{item.effect}"
     if isinstance(item, HostFile):

@@ -1,11 +1,10 @@
 """Plan `kfctl apply`: validate the file, compare it with the cluster, and check every resulting operation."""
 
 import asyncio
-from typing import NamedTuple
 
 import msgspec
-from kubefort.config import addon_files, complete, loader
-from kubefort.config.loader import ClusterFile, WrittenSettings
+from kubefort.config import addon_files, loader
+from kubefort.config.loader import ClusterFile
 from kubefort.errors import KubefortError
 from kubefort.model.operations.operation import (
     ApplyArguments,
@@ -26,13 +25,14 @@ from kubefort.model.settings.cluster import Cluster, RunMode
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import Kinds
-from kubefort_coordinator.core.engine.planner import Planner, Steps
+from kubefort_coordinator.core.engine.planner import Planner, Steps, request_id
 from kubefort_coordinator.features.addons import drift, own_objects
 from kubefort_coordinator.features.addons import operations as addons
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.address_changes import set_address
-from kubefort_coordinator.features.apply import diff, node_drift, omissions, version, view
+from kubefort_coordinator.features.apply import diff, node_drift, resolution, unfinished, version, view
 from kubefort_coordinator.features.apply.differences import Changes
+from kubefort_coordinator.features.apply.resolution import Resolution, Source
 from kubefort_coordinator.features.nodes import blockers
 from kubefort_coordinator.features.power import settings as power_settings
 from kubefort_coordinator.features.reconfigure import convert, load_balancer, settings
@@ -57,24 +57,6 @@ _KINDS: Kinds = {
 _PODS_TIMEOUT_S = 5.0
 
 
-class _ResolvedFile(NamedTuple):
-    """A cluster.yaml whose references and omissions have been resolved against the running cluster.
-
-    Attributes:
-        file: The parsed file, including what stays although it was omitted.
-        written: Data whose keys tell which settings the file sets. A complete file sets all.
-        warnings: Lines about doubtful settings.
-        removals: Lines about what the file removes by omission.
-        kept: Lines about what stays although the file omits it.
-    """
-
-    file: ClusterFile
-    written: WrittenSettings
-    warnings: list[str]
-    removals: list[str]
-    kept: list[str]
-
-
 def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     """Return the operations that make the cluster match the file.
 
@@ -86,70 +68,66 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     unchecked = node_drift.add_repairs(changes, coordinator)
     _plan_addons(changes, resolved, arguments, cluster, coordinator)
 
-    differences = changes.differences
-    warnings = [*resolved.warnings, *unchecked]
+    withdrawn = unfinished.withdrawn(changes, coordinator, request_id(PLANNER, arguments))
+    withdrawals = [f"withdraw {unfinished.describe(record)}" for record in withdrawn]
+    removals = resolved.removals
+    is_running = any(record.state.status == "running" and not record.pausing for record in withdrawn)
+    has_broken_host = any(host.attempt for host in coordinator.hosts.members())
+    if changes.values and is_running and not has_broken_host:
+        # A file that changes something else may be from someone who does not know of the waiting change.
+        removals = [*removals, *(unfinished.describe(record) for record in withdrawn)]
+
+    differences = [*withdrawals, *changes.differences]
+    warnings = [*resolved.warnings, *unfinished.warnings(coordinator, withdrawn)]
     operations = _with_rollout_options(changes.operations, arguments)
     etcd_steps: tuple[EtcdStep, ...] = ()
     target = version.target(resolved.file.kubernetes_version, coordinator, arguments.awaited_bundles)
+    values = [*version.difference(cluster, target), *changes.values]
     missing_bundles = [bundle for bundle in arguments.awaited_bundles if not coordinator.bundles.has(bundle)]
     if target is None:
         _check_operations(operations, coordinator, None)
     elif missing_bundles:
         operations = []  # the upgrade cannot be planned without its bundles, and the other steps depend on its plan
-        differences = [_describe_upgrade(cluster, target), *differences]
+        differences = [version.describe(cluster, target), *differences]
         names = ", ".join(missing_bundles)
         warnings.append(f"the steps are not listed or checked until `kfctl apply` has added the bundle {names}")
     else:
         upgrade = _upgrade_arguments(arguments, target)
         wanted = loader.overlay(cluster, resolved.file, resolved.written)
         operations, etcd_steps = version.with_upgrades(operations, upgrade, wanted, coordinator)
-        differences = [_describe_upgrade(cluster, target), *map(str, etcd_steps), *differences]
+        differences = [version.describe(cluster, target), *map(str, etcd_steps), *differences]
         _check_operations(operations, coordinator, target)
 
     return Steps(
         operations=tuple(operations),
         differences=tuple(differences),
         warnings=tuple(warnings),
-        removals=tuple(resolved.removals),
+        removals=tuple(removals),
         kept=tuple(resolved.kept),
-        unconfirmed=_unconfirmed_questions(arguments, resolved.removals, etcd_steps),
+        unconfirmed=_unconfirmed_questions(arguments, removals, etcd_steps),
         etcd_steps=etcd_steps,
+        changes=tuple(values),
+        unchecked=tuple(unchecked),
+        unknown=view.unknown_hosts(coordinator),
+        withdrawn=tuple(record.state.id for record in withdrawn),
     )
 
 
-def _resolve_file(arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator) -> _ResolvedFile:
+def _resolve_file(arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator) -> Resolution:
     """Parse the file, and work out what its references and omissions mean. Raises InvalidInput."""
-    defaults_version = coordinator.records.require_cluster().defaults_version
-    file, warnings = loader.parse(arguments.content, arguments.name, cluster, defaults_version)
-    file = view.with_secrets(file, coordinator)
-    # Replace the paths of the files that kfctl has uploaded with references to the stored copies.
-    file = host_files.with_sources(file, lambda source: arguments.stored.get(source, source))
-    file = msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
 
-    written = loader.explicit_settings(arguments.content, arguments.name)
-    endpoint_sans = coordinator.records.require_cluster().endpoint_sans
-    file, kept_sans = omissions.with_kept_sans(cluster, endpoint_sans, file, written)
-    if not file.complete:
-        return _ResolvedFile(file, written, warnings, removals=[], kept=kept_sans)
+    def with_values(file: ClusterFile) -> ClusterFile:
+        file = view.with_secrets(file, coordinator)
+        # Replace the paths of the files that kfctl has uploaded with references to the stored copies.
+        file = host_files.with_sources(file, lambda source: arguments.stored.get(source, source))
+        return msgspec.structs.replace(file, hosts=host_files.with_stored_bmcs(file.hosts, arguments.stored))
 
-    # A complete file removes what it omits, with some exceptions.
-    effective_cluster, effective_hosts = view.in_effect(cluster, coordinator.hosts.members())
-    running = view.as_file(effective_cluster, effective_hosts)
-    written, kept_settings = loader.with_kept(written, cluster, defaults_version)
-    file, kept_hosts = omissions.with_kept_hosts(running, file)
-    kept = [f"{path}: {reason}" for path, reason in kept_settings]
-    kept += kept_hosts
-    kept += omissions.kept_run_modes(cluster, file)
-    kept += kept_sans
-
-    with_stored_addons = addon_files.with_stored(file, arguments.stored)
-    removals = omissions.removals(running, with_stored_addons, written, view.secret_values(coordinator))
-    # The comparison looks only at the settings that a file writes, and a complete file counts as writing them all.
-    every_key = complete.all_keys({**written, "hosts": file.hosts}, cluster)
-    return _ResolvedFile(omissions.with_run_modes(file), every_key, warnings, removals=removals, kept=kept)
+    source = Source(arguments.content, arguments.name, with_values, arguments.stored, view.secret_values(coordinator))
+    running = view.as_file(*view.in_effect(cluster, coordinator.hosts.members()))
+    return resolution.resolve(source, cluster, running, coordinator)
 
 
-def _compare_settings(resolved: _ResolvedFile, cluster: Cluster, coordinator: Coordinator) -> Changes:
+def _compare_settings(resolved: Resolution, cluster: Cluster, coordinator: Coordinator) -> Changes:
     """Return what the file changes, except for the add-ons and the Kubernetes version.
 
     The records keep the flags that an upgrade has dropped, for a rollback. Those alone are no reason for an operation,
@@ -163,7 +141,7 @@ def _compare_settings(resolved: _ResolvedFile, cluster: Cluster, coordinator: Co
 
 
 def _plan_addons(
-    changes: Changes, resolved: _ResolvedFile, arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator
+    changes: Changes, resolved: Resolution, arguments: ApplyArguments, cluster: Cluster, coordinator: Coordinator
 ) -> None:
     """Add to `changes` the operation that changes the add-ons, and puts back Kubefort's own missing objects.
 
@@ -222,12 +200,6 @@ def _upgrade_arguments(arguments: ApplyArguments, target: str) -> UpgradeArgumen
     return arguments.applied_to(upgrade)
 
 
-def _describe_upgrade(cluster: Cluster, target: str) -> str:
-    if target == cluster.kubernetes_version:
-        return f"kubernetesVersion: finish the upgrade to {target}"
-    return f"kubernetesVersion: {cluster.kubernetes_version} -> {target}"
-
-
 def _unconfirmed_questions(
     arguments: ApplyArguments, removals: list[str], etcd_steps: tuple[EtcdStep, ...]
 ) -> tuple[str, ...]:
@@ -284,8 +256,9 @@ def _check_operations(operations: list[version.Step], coordinator: Coordinator, 
 async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator) -> tuple[str, ...]:
     """Warn about the pods at which the file's reboot schedule would stop. Return nothing if the API does not answer."""
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    file, _ = loader.parse(arguments.content, arguments.name, cluster)
-    schedule = file.reboot_schedule
+    if "rebootSchedule" not in loader.explicit_settings(arguments.content, arguments.name):
+        return ()
+    schedule = _resolve_file(arguments, cluster, coordinator).file.reboot_schedule
     if not schedule.windows:
         return ()
     try:

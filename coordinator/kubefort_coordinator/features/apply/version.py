@@ -5,7 +5,7 @@ from collections.abc import Collection
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.upgrades import newest_patch, sort_key
 from kubefort.model.document import Document
-from kubefort.model.operations.operation import ConfigureArguments, EtcdStep, UpgradeArguments
+from kubefort.model.operations.operation import ConfigureArguments, Difference, EtcdStep, UpgradeArguments
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import parse, pinned
 from msgspec.structs import replace
@@ -59,6 +59,19 @@ def target(wanted: str, coordinator: Coordinator, awaited_bundles: Collection[st
         return version
     every_host_runs_it = all(version_of(record, member) == version for member in members)
     return None if every_host_runs_it else version
+
+
+def describe(cluster: Cluster, target: str) -> str:
+    if target == cluster.kubernetes_version:
+        return f"kubernetesVersion: finish the upgrade to {target}"
+    return f"kubernetesVersion: {cluster.kubernetes_version} -> {target}"
+
+
+def difference(cluster: Cluster, target: str | None) -> list[Difference]:
+    """Return the change of the version as data, if there is one."""
+    if target in (None, cluster.kubernetes_version):
+        return []
+    return [Difference("kubernetesVersion", cluster.kubernetes_version, target)]
 
 
 def with_upgrades(

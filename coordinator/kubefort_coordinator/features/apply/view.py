@@ -10,8 +10,9 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import msgspec
-from kubefort.config.loader import ClusterFile
+from kubefort.config.loader import DEFAULTS, ClusterFile
 from kubefort.errors import InvalidInput
+from kubefort.model import document
 from kubefort.model.document import Document, Object
 from kubefort.model.settings import host_files
 from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry, HostKubelet
@@ -23,6 +24,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.load_balancers import default_endpoint
 from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.features.apply.differences import has_credential
 
 KeyPath = tuple[str, ...]
 _PUBLIC_SETTINGS = {field.encode_name for field in fields(Cluster) if SETTINGS[field.name].public}
@@ -37,8 +39,13 @@ class _RedactedFile(NamedTuple):
 
 
 def of_cluster(coordinator: Coordinator) -> Object:
-    """Return the cluster.yaml of the running cluster as JSON data, without secrets. Raises Refused if there is none."""
-    return _redacted_file(coordinator).data
+    """Return an admin's export as JSON data: what differs from the defaults, without secrets. Raises Refused."""
+    return _redacted_file(coordinator, shows_content=True).data
+
+
+def for_viewer(coordinator: Coordinator) -> ClusterFile:
+    """Return the running cluster with references in place of its secrets, and of the content of all files."""
+    return msgspec.convert(_redacted_file(coordinator).data, ClusterFile)
 
 
 def with_secrets(file: ClusterFile, coordinator: Coordinator) -> ClusterFile:
@@ -75,7 +82,13 @@ def _file_sources(file: ClusterFile) -> list[str]:
 
 def secret_values(coordinator: Coordinator) -> list[str]:
     """Return the values that `of_cluster` replaces with references."""
-    return list(_redacted_file(coordinator).secrets_by_reference.values())
+    return list(_redacted_file(coordinator, shows_content=True).secrets_by_reference.values())
+
+
+def unknown_hosts(coordinator: Coordinator) -> tuple[str, ...]:
+    """Return the hosts of which nothing shows that they have their settings."""
+    members = coordinator.hosts.members()
+    return tuple(host.name for host in members if coordinator.sessions.status_of(host.name) is None)
 
 
 def as_file(cluster: Cluster, members: list[HostRecord]) -> ClusterFile:
@@ -102,7 +115,7 @@ def _kubelet_in_version(kubelet: HostKubelet, version: str) -> HostKubelet:
     return HostKubelet(wrapper.kubelet, wrapper.component("kubelet").extra_args)
 
 
-def _redacted_file(coordinator: Coordinator) -> _RedactedFile:
+def _redacted_file(coordinator: Coordinator, *, shows_content: bool = False) -> _RedactedFile:
     """Return the cluster.yaml of the running cluster, in which each secret is replaced with a reference."""
     cluster = coordinator.records.require_bootstrapped_cluster().cluster
     cluster, members = in_effect(cluster, coordinator.hosts.members())
@@ -113,6 +126,8 @@ def _redacted_file(coordinator: Coordinator) -> _RedactedFile:
 
     def redact(keys: KeyPath, text: str) -> str:
         if _is_public(keys) or host_files.is_stored(text) or not is_secret(keys, text):
+            return text
+        if shows_content and keys[-2:] == ("files", "content") and not has_credential(text):
             return text
         digest = hmac.digest(digest_key, text.encode(), "sha256").hex()
         reference = host_files.STORED + digest[:_REFERENCE_DIGEST_LENGTH]
@@ -132,16 +147,18 @@ def _is_public(keys: KeyPath) -> bool:
 
 
 def _as_data(cluster: Cluster, members: list[HostRecord]) -> Object:
-    """Return the records as the JSON data of a complete cluster.yaml.
-
-    It includes the settings that are at their defaults, so that applying the file later restores each value.
-    """
+    """Return the records as the JSON data of a complete cluster.yaml, without the settings that have their defaults."""
     endpoint = "" if _is_endpoint_derived(cluster, members) else cluster.endpoint
     customized_components = {
         name: component for name, component in sorted(cluster.components.items()) if component != ComponentSettings()
     }
     cluster = replace(cluster, endpoint=endpoint, components=customized_components)
-    settings = {name: _all_fields(value) for name, value in _all_fields(cluster).items()}
+    settings = {}
+    for field in fields(Cluster):
+        value = getattr(cluster, field.name)
+        # An omission keeps the files, and an earlier export must be able to take back one that has broken a host.
+        if value != getattr(DEFAULTS, field.name) or field.name == "files":
+            settings[field.encode_name] = _without_defaults(value)
     sorted_members = sorted(members, key=lambda host: (host.role, host.name))
     hosts = [_host_entry(cluster, member) for member in sorted_members]
     header = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True}
@@ -172,11 +189,11 @@ def _host_entry(cluster: Cluster, host: HostRecord) -> HostEntry:
     )
 
 
-def _all_fields(value: object) -> Any:
-    """Return a document as a dict that includes the defaults, which encoding omits. Return any other value as it is."""
+def _without_defaults(value: object) -> object:
+    """Return a document as JSON data without the fields that equal their defaults. Return any other value as it is."""
     if not isinstance(value, Document):
         return value
-    return {field.encode_name: getattr(value, field.name) for field in fields(value)}
+    return document.decode(document.encode_request(value), Object, "the settings")
 
 
 def _map_strings(data: Any, change: Callable[[KeyPath, str], str], keys: KeyPath = ()) -> Any:

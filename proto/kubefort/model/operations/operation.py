@@ -662,6 +662,8 @@ class Plan(Document, frozen=True):
     `differences` has one line for each setting that changes. `warnings` are about the request, such as a cluster.yaml.
     `removals` names what the operator must confirm, and `kept` what stays although the request omits it, and why.
     `etcd_steps` are the changes of etcd's version, which also have a line in `differences`.
+    `changes` has the differences between two values as data. `unchecked` names what a viewer's plan has left out, and
+    `unknown` the hosts whose agents are not connected.
     """
 
     operations: tuple[OperationState, ...] = ()
@@ -670,6 +672,9 @@ class Plan(Document, frozen=True):
     removals: tuple[str, ...] = ()
     kept: tuple[str, ...] = ()
     etcd_steps: tuple[EtcdStep, ...] = ()
+    changes: tuple[Difference, ...] = ()
+    unchecked: tuple[str, ...] = ()
+    unknown: tuple[str, ...] = ()
 
 
 def etcd_questions(steps: Iterable[EtcdStep]) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from kubefort_coordinator.core.api.requests import decode_request
 def client_of(version: str) -> Client:
     client = Client.__new__(Client)
     client.address = "192.0.2.1:7444"
-    client._coordinator_version = version
+    client.coordinator_version = version
     return client
 
 

@@ -46,8 +46,8 @@ def content(**settings: Any) -> bytes:
 
 
 def found(cluster: Cluster = CLUSTER, members: tuple[HostRecord, ...] = HOSTS, /, **settings: Any) -> Changes:
-    file, _ = loader.parse(content(**settings), "cluster.yaml", cluster)
-    return changes(cluster, members, file, loader.explicit_settings(content(**settings), "cluster.yaml"))
+    file, written, _, _ = loader.resolve(content(**settings), "cluster.yaml", loader.Running(cluster))
+    return changes(cluster, members, file, written)
 
 
 def entry(name: str, **more: Any) -> dict[str, Any]:
@@ -66,7 +66,7 @@ EVERYTHING = msgspec.to_builtins(CLUSTER) | {"hosts": [entry("cp1", address="10.
 
 
 @pytest.mark.parametrize(
-    "settings", [{}, EVERYTHING, {"kubernetesVersion": "", "endpoint": ""}, {"certSans": []}, {"hosts": [entry("cp2")]}]
+    "settings", [{}, EVERYTHING, {"kubernetesVersion": "", "endpoint": ""}, {"hosts": [entry("cp2")]}]
 )
 def test_unchanged_or_omitted_settings_change_nothing(settings: dict[str, Any]) -> None:
     assert found(**settings) == Changes()
@@ -77,15 +77,11 @@ def test_unchanged_or_omitted_settings_change_nothing(settings: dict[str, Any]) 
     [
         (
             components(kube_apiserver={"extraArgs": {"v": "4"}}),
-            [configured(components={"kube-apiserver": ComponentSettings(extra_args={"v": "4"})})],
+            [configured(components={"kube-apiserver": ComponentSettings(extra_args={**AUDIT.extra_args, "v": "4"})})],
         ),
         (
             components(kube_apiserver={"patch": {"spec": {}}}),  # extraArgs is omitted, so it is kept
             [configured(components={"kube-apiserver": msgspec.structs.replace(AUDIT, patch={"spec": {}})})],
-        ),
-        (
-            components(kube_apiserver={"extraArgs": {}}),
-            [configured(components={"kube-apiserver": ComponentSettings()})],
         ),
         (
             components(etcd={"runMode": "systemd"}, kube_scheduler={"runMode": "systemd"}),
@@ -117,7 +113,7 @@ def test_unchanged_or_omitted_settings_change_nothing(settings: dict[str, Any]) 
         ),
         ({"hosts": [entry("w1", labels={})]}, [configured(nodes={"w1": NodeChange({"disk": None})})]),
         ({"store": "etcd"}, [("store", StoreArguments("etcd"))]),
-        ({"certSans": ["api.example"]}, [configured(cert_sans=("api.example",))]),
+        ({"certSans": ["api.example"]}, [configured(cert_sans=("api.example",), removed_sans=("old.example",))]),
         ({"loadBalancer": "haproxy"}, [("load-balancer", LoadBalancerArguments("haproxy", "none"))]),
         (
             {"loadBalancer": "external", "endpoint": "lb.example:443"},
