@@ -130,7 +130,7 @@ def test_apply_changes_cluster_without_downtime(operator: Operator) -> None:
             assert f"--{flag}" in host.run("sh", "-c", f"tr '\\0' ' ' </proc/$(pgrep -x {name})/cmdline")
     apply(operator, hosts=[{"name": "cp2", "role": "control-plane", "labels": {"disk": "ssd"}}])
     assert operator.get("node", "cp2")["metadata"]["labels"]["disk"] == "ssd"
-    apply(operator, components={"kube-scheduler": {"runMode": "static-pod", "extraArgs": {}}})
+    apply(operator, components={"kube-scheduler": {"runMode": "static-pod", "extraArgs": {"v": "2"}}})
     assert all(host.exists("/etc/kubernetes/manifests/kube-scheduler.yaml") for host in operator.control_planes)
     checks.cluster_works(operator)
 

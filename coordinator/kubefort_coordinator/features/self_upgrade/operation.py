@@ -159,7 +159,11 @@ OPERATION_TYPE: OperationType[SelfUpgradeArguments] = OperationType(
     admission=Admission(resolve=resolve, check=check),
     preview=Preview(warnings=rollout.warnings),
     lifecycle=Lifecycle(on_end=ended),
-    resumption=Resumption(revalidate=rollout.check, repeated_phases=(LeaveEtcd.name,)),
+    resumption=Resumption(
+        revalidate=rollout.check,
+        repeated_phases=(LeaveEtcd.name,),
+        by_same_request=lambda *_: False,  # the directories may have corrected packages by now
+    ),
     replanning=Replanning(replan=rollout.without_removed),
 )
 

@@ -30,10 +30,22 @@ def test_plan_and_dry_run_show_the_same_plan(kfctl: Kfctl, fake: FakeCoordinator
     fake.plan = Plan((operation(title="First"), operation("queued", title="Second")), ("a becomes b",), ("unused",))
     planned, rehearsed = kfctl("plan", "-f", file), kfctl("apply", "-f", file, "--dry-run")
     assert planned.stdout == rehearsed.stdout
-    assert [line for line in planned.stdout.splitlines() if line[:1].strip()] == ["a becomes b", "First:", "Second:"]
+    assert [line for line in planned.stdout.splitlines() if line[:1].strip()] == ["a becomes b", "First", "Second"]
+    assert len(planned.stdout.split()) == 5, "the phases are behind a flag"
     assert "unused" in planned.stderr
     assert (planned.exit_code, rehearsed.exit_code) == (3, 0)
     assert [request.dry_run for request in fake.requests("StartPlan")] == [True, True]
+    assert operation().phases[0].title in kfctl("plan", "-f", file, "--show-phases").stdout
+
+
+def test_a_viewer_plans_without_reading_or_storing_files(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
+    Path(file).write_bytes(CONTENT + b"files: [{path: /etc/a, source: not-in-this-checkout}]\n")
+    fake.overview = Overview("0.1.0", 1.0, Cluster("v1.36.2"), redacted=True)
+    fake.plan = Plan(differences=("a becomes b",), unchecked=("files./etc/a.source",))
+    planned = kfctl("plan", "-f", file)
+    assert (planned.exit_code, "files./etc/a.source" in planned.stdout) == (3, True)
+    assert fake.requests("StoreFile") == fake.requests("StartPlan") == []
+    assert kfctl("apply", "-f", file).exit_code == 1
 
 
 def test_apply_starts_the_plan_once_and_follows_the_operation(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
@@ -84,7 +96,7 @@ def test_a_new_version_is_downloaded_after_the_file_was_checked_and_never_in_a_d
     fake.plan, fake.states = Plan((operation(title="Upgrade"),), fake.plan.differences), [operation("succeeded")]
     done = kfctl("apply", "-f", file, "--delete-emptydir-data")
     assert (done.exit_code, downloads) == (0, [(("v1.36.9",), "nginx", 2)])
-    assert done.stdout.startswith("kubernetesVersion: v1.36.2 -> v1.36.9\n\nUpgrade:")
+    assert done.stdout.startswith("kubernetesVersion: v1.36.2 -> v1.36.9\n\nUpgrade")
     sent = [(each.dry_run, document.decode(each.arguments, ApplyArguments, "")) for each in fake.requests("StartPlan")]
     assert [(dry, bool(each.awaited_bundles)) for dry, each in sent] == [
         (True, True),
