@@ -47,7 +47,8 @@ def run_coordinator() -> int:
             os._exit(1)
 
     operation.record_result = crash_instead_of_confirming
-    return coordinator_main()
+    coordinator_main()
+    return 0
 
 
 if __name__ == "__main__":
