@@ -10,8 +10,8 @@ from kubefort import __version__
 from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT, OLDEST
 from tests.support.cluster import checks, leftovers
-from tests.support.cluster.operator import Operator
-from tests.support.cluster.releases import release
+from tests.support.cluster.operator import Operator, package
+from tests.support.cluster.releases import last_release_packages, release
 
 pytestmark = pytest.mark.timeout(1800)
 NEWER = f"{__version__}+newer"
@@ -78,22 +78,32 @@ def test_install(operator: Operator, before: set[str]) -> None:
 
 
 def test_package_upgrade_restarts_no_component(operator: Operator, newer: Path) -> None:
+    """Upgrade from the last release to this build, and from this build to a later one."""
     host = operator.first
+    host.put(package(last_release_packages()), "/root/last.deb")
+    host.run("dpkg", "--install", "/root/last.deb", timeout=180)
     operator.init()
     checks.nodes_ready(operator)
     checks.system_pods_ready(operator)
+    upgrade_package(operator, package(), __version__)
+    upgrade_package(operator, newer, NEWER)
+
+
+def upgrade_package(operator: Operator, file: Path, version: str) -> None:
+    """Install a package with dpkg, and check that Kubefort runs that version and has restarted no component."""
+    host = operator.first
     running = processes(host)
-    host.put(newer, "/root/newer.deb")
-    with operator.steps.step("upgrade the packages"):
+    host.put(file, "/root/newer.deb")
+    with operator.steps.step(f"upgrade the package to {version}"):
         host.run("dpkg", "--install", "/root/newer.deb", timeout=180)
-    assert NEWER in host.run("kfctl", "version")
+    assert version in host.run("kfctl", "version")
     for unit in ("kubefort-agent.service", "kubefort-coordinator.service"):
         assert host.run("systemctl", "is-active", unit).strip() == "active"
     operator.retry("kfctl status is healthy", lambda: host.run_coded("kfctl", "status")[0] == 0, 90)
     assert processes(host) >= running
     checks.nothing_to_change(operator)
     overview = json.loads(host.run("kfctl", "status", "-o", "json"))
-    assert NEWER in json.dumps(overview)
+    assert version in json.dumps(overview)
     checks.nodes_ready(operator)
 
 
