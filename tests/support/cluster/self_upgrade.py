@@ -69,8 +69,11 @@ def fail_late_and_confirm_state(operator: Operator, leader: Host, *flags: str) -
 
     assert "RestoreNotConfirmed" in leader.run("kfctl", "doctor", "-o", "json", check=False, timeout=120)
     print(leader.run("kfctl", "restore", "--yes", timeout=300))
-    # The host has a spec from the new coordinator. Without --yes, the command above would have offered this step.
-    print(leader.run("kfctl", "restore", "--sync", leader.name, "--yes", timeout=300))
+    # The spec from the new coordinator may differ from the restored one. Without --yes, the command above would have
+    # offered to revert the host.
+    sync = f"kfctl restore --sync {leader.name}"
+    if sync in leader.run("kfctl", "doctor", check=False, timeout=120):
+        print(leader.run(*sync.split(), "--yes", timeout=300))
     (operation,) = re.findall(r"kfctl operation resume (self-upgrade-\d+)", output)
     # `kfctl status` reports the failure until this abort. Meanwhile, three coordinators may be taking over again.
     operator.retry("the failed upgrade is aborted", lambda: leader.run("kfctl", "operation", "abort", operation), 60)
