@@ -162,9 +162,14 @@ class Operator:
                 ):
                     return f"repair {component} {host.name}"
         if fix.arguments == ("kfctl", "config", "edit") and "extraArgs" in words:
-            bad = {name for host in simulation.hosts for name in host.bad_flags if name in words and name in host.logs}
-            if bad:
-                return "apply " + json.dumps({"components": {name: {"extraArgs": {}} for name in sorted(bad)}})
+            without_bad_flags = {
+                name: {"extraArgs": dict.fromkeys(flags)}
+                for host in simulation.hosts
+                for name, flags in host.bad_flags.items()
+                if name in words and name in host.logs
+            }
+            if without_bad_flags:
+                return "apply " + json.dumps({"components": without_bad_flags}, sort_keys=True)
         if finding.reason == "HostDiverged" and fix.arguments[:3] == ("kfctl", "token", "create"):
             for host in self._forgotten_hosts():
                 return "heal" if host.is_cut != self._host.is_cut else f"rejoin {host.name}"

@@ -124,7 +124,8 @@ def _on_host(simulation: Simulation, fault: str, component: str, name: str) -> b
             host.stop(component)
             host.logs[component] = f"{component}: segmentation violation"
         case "break-flags" if component in host.installed and host.applied:
-            host.bad_flags[component] = {**host.applied.running.cluster.component(component).extra_args}
+            flags = host.applied.running.cluster.component(component).extra_args
+            host.bad_flags[component] = {name: value for name, value in flags.items() if value is not None}
             host.stop(component)
             host.logs[component] = f"{component}: cannot start with these flags"
         case "corrupt" if host.member is not None:

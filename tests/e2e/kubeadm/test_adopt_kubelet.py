@@ -59,7 +59,7 @@ def test_serving_certificates_can_be_turned_on(operator: Operator) -> None:
 
 @pytest.mark.parametrize("mode", ["systemd", "docker"])
 def test_kube_proxy_on_the_host_sets_the_default_conntrack_timeouts(operator: Operator, mode: str) -> None:
-    apply(operator, kubeProxy={})
+    apply(operator, **json.loads(operator.kfctl("config", "view", "-o", "json")) | {"kubeProxy": {}})
     timeout = "net.netfilter.nf_conntrack_tcp_timeout_close_wait"
     operator.first.run("sysctl", "-w", f"{timeout}=60")
     operator.change(setting(["kube-proxy"], mode))

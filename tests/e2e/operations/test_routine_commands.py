@@ -147,7 +147,7 @@ def test_bad_setting_stops_at_first_host_and_previous_file_reverts_it(operator: 
         if each["status"] == "running"
     ]
     operator.first.run("kfctl", "operation", "abort", running)
-    apply(operator, components={"kube-controller-manager": {"extraArgs": {}}})
+    apply(operator, components={"kube-controller-manager": {"extraArgs": {"controllers": None}}})
     checks.cluster_works(operator)
 
 

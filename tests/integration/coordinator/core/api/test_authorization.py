@@ -72,6 +72,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("ControlService/AbortOperation", control_pb2.AbortOperationRequest(id=joining), WRITERS),
         ("ControlService/ResumeOperation", control_pb2.ResumeOperationRequest(id=joining), WRITERS),
         ("ControlService/GetOverview", control_pb2.GetOverviewRequest(), READERS),
+        ("ControlService/CompareClusterFile", control_pb2.CompareClusterFileRequest(), READERS),
         ("ControlService/GetEtcdStatus", control_pb2.GetEtcdStatusRequest(), READERS),
         ("ControlService/WatchEvents", control_pb2.WatchEventsRequest(), READERS),
         ("ControlService/ReadLog", control_pb2.ReadLogRequest(host="cp-1", query=b'{"component": "?"}'), OPERATOR),
