@@ -53,6 +53,8 @@ class StartupWatch:
         if status is None:
             self._last_progress = None
             return None
+        if rejected := status.pending_with(reasons.KERNEL_SETTING_FAILED):
+            return rejected[0].message
         causes = _root_causes(status)
         if causes and all(cause.unknown for cause in causes):  # the agent reports a failure if the timeouts persist
             self._last_progress = None

@@ -42,6 +42,9 @@ SELF_UPGRADE_ROLLED_BACK = "SelfUpgradeRolledBack"
 REBOOT_FAILED = "RebootFailed"
 """systemd did not accept the request to reboot the host."""
 
+KERNEL_SETTING_FAILED = "KernelSettingFailed"
+"""The host's kernel lacks or rejects an entry of `sysctls` or `kernelModules`, so waiting does not help."""
+
 # The reasons of the event for an applied resource.
 
 CHANGE_APPLIED = "ChangeApplied"
