@@ -4,6 +4,7 @@ When a release is made, point the constants at it, and empty UNKNOWN.
 """
 
 import re
+from collections.abc import Iterator
 
 from kubefort.migrations.documents import Data
 
@@ -12,7 +13,18 @@ COMMIT = "e133b290"
 FORMAT = 2
 
 _SPEC = "wire/node-spec."
-UNKNOWN = frozenset({f"{_SPEC}defaultsVersion"})
+_SETTINGS = f"{_SPEC}cluster."
+UNKNOWN = frozenset(
+    {
+        f"{_SPEC}defaultsVersion",
+        f"{_SETTINGS}sysctls",
+        f"{_SETTINGS}kernelModules",
+        f"{_SETTINGS}nodePools[].sysctls",
+        f"{_SETTINGS}nodePools[].kernelModules",
+        f"{_SETTINGS}nodePools[].taints[].registrationOnly",
+        "files/agent-ledger[].undo[]",  # RestoreSavedSysctl, which follows from `sysctls`
+    }
+)
 """What the agent of that release cannot read, as `make lint` names it.
 
 `for_its_agent` removes those in a spec. A new value in one of the agent's own files must follow only from these.
@@ -39,14 +51,32 @@ def for_its_agent(spec: Data) -> None:
     """Remove from a spec what the agent of that release cannot read."""
     for path in UNKNOWN:
         if path.startswith(_SPEC):
-            _remove(spec, path.removeprefix(_SPEC))
+            for parent in _parents(spec, path.removeprefix(_SPEC)):
+                parent.pop(path.rpartition(".")[2], None)
 
 
-def _remove(data: Data, path: str) -> None:
-    """Remove the field at a path such as `cluster.files[].owner` or `cluster.components.*.user`."""
+def unknown_settings(settings: Data) -> list[str]:
+    """Return the paths, such as `nodePools[].sysctls`, of what these cluster settings use and that release lacks."""
+    paths = [path.removeprefix(_SETTINGS) for path in sorted(UNKNOWN) if path.startswith(_SETTINGS)]
+    return [path for path in paths if _is_used(settings, path)]
+
+
+def _is_used(settings: Data, path: str) -> bool:
+    key = path.rpartition(".")[2]
+    for parent in _parents(settings, path):
+        value = parent.get(key)
+        # A map that has only nulls sets nothing.
+        is_set = any(item is not None for item in value.values()) if isinstance(value, dict) else bool(value)
+        if is_set:
+            return True
+    return False
+
+
+def _parents(data: Data, path: str) -> Iterator[Data]:
+    """Yield the objects that can have the field at a path such as `cluster.files[].owner` or `components.*.user`."""
     key, _, rest = path.partition(".")
     if not rest:
-        data.pop(key, None)
+        yield data
         return
     if key == "*":
         children = list(data.values())
@@ -56,4 +86,4 @@ def _remove(data: Data, path: str) -> None:
         children = [data.get(key)]
     for child in children:
         if child is not None:
-            _remove(child, rest)
+            yield from _parents(child, rest)

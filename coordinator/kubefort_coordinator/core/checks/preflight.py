@@ -9,6 +9,8 @@ import msgspec
 from kubefort import findings
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import network_of
+from kubefort.migrations import last_release
+from kubefort.model import document
 from kubefort.model.hosts.spec import Upgrade
 from kubefort.model.hosts.status import Check
 from kubefort.model.network.bgp import Bgp
@@ -123,10 +125,24 @@ def _is_in(address: str, network: str) -> bool:
     return False
 
 
+def agent_version(coordinator: Coordinator, host: str) -> list[Check]:
+    """Check that the agent has all settings that the host gets. An agent of the last release would never see some."""
+    version = coordinator.sessions.version_of(host)
+    if not last_release.is_at_most(version):
+        return []
+    settings = document.encode(coordinator.publisher.spec(host).cluster)
+    unknown = last_release.unknown_settings(document.decode(settings, document.Object, "the settings"))
+    if not unknown:
+        return []
+    message = f"the cluster uses {', '.join(unknown)}, which Kubefort {version} on this host does not have"
+    return [Check("AgentVersion", "error", message, "install the coordinator's version of Kubefort on the host")]
+
+
 COMPARISONS: dict[str, Callable[[Coordinator, str], list[Check]]] = {
     "ClockSkew": clock,
     "ProductUUID": product_uuid,
     "SubnetMask": subnet_mask,
+    "AgentVersion": agent_version,
 }
 
 

@@ -5,12 +5,15 @@ from kubefort.config import file_probe
 from kubefort.config.components import address_problems
 from kubefort.config.node_settings import change_errors, host_errors
 from kubefort.config.validation import validate
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.node_pools import with_pool
+from kubefort.migrations import last_release
+from kubefort.model import document
 from kubefort.model.operations.operation import ConfigureArguments, LabelArguments
 from kubefort.model.settings.cluster import WORKER, Cluster, HostKubelet
 from kubefort.model.settings.removed_flags import unknown
+from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
@@ -44,6 +47,7 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
     if errors:
         raise InvalidInput("; ".join(errors), "fix cluster.yaml and re-run the command")
 
+    require_agents_that_read(new, coordinator)
     if "bgp" in arguments.fields:
         bgp_peers.require(new, coordinator.hosts.members(), arguments.nodes)
     if "container_runtime" in arguments.fields:
@@ -59,6 +63,21 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
     )
     require_known_flags(only_changed_components, coordinator.bundles)
     _require_accepted_config_files(coordinator, old, new)
+
+
+def require_agents_that_read(new: Cluster, coordinator: Coordinator) -> None:
+    """Raise Refused if a member or a joining host runs the last release, and would not get some of the settings."""
+    unknown_settings = last_release.unknown_settings(document.decode(document.encode(new), document.Object, "settings"))
+    if not unknown_settings:
+        return
+    names = [host.name for host in coordinator.records.hosts() if host.stage != "absent"]
+    outdated = [name for name in names if last_release.is_at_most(coordinator.sessions.version_of(name))]
+    if outdated:
+        raise Refused(
+            f"cannot apply {', '.join(unknown_settings)}: the agent on {format_names(outdated)} is "
+            f"Kubefort {last_release.VERSION} or older, which does not have this setting",
+            "run `kfctl self-upgrade`, and re-run the command",
+        )
 
 
 def _without_unaffected_workers(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
