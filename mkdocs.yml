@@ -73,6 +73,7 @@ nav:
       - tasks/containerd.md
       - tasks/registries-and-proxy.md
       - tasks/files.md
+      - tasks/kernel-settings.md
       - tasks/external-ca-etcd.md
   - Set up the network:
       - tasks/virtual-ip.md

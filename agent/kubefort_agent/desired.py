@@ -10,7 +10,7 @@ from kubefort.kubeadm.certificates import CA_FILES, KUBELET_SERVING, certificate
 from kubefort.kubeadm.hardening import ENCRYPTION_CONFIG
 from kubefort.kubeadm.kubelet import chosen, keeps_swap
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
-from kubefort.kubeadm.proxy import proxy_address, proxy_mode, proxy_modules
+from kubefort.kubeadm.proxy import proxy_address, proxy_mode
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
 from kubefort.model.document import encode
 from kubefort.model.hosts.spec import NodeSpec, minor_of
@@ -18,13 +18,12 @@ from kubefort.model.settings.keys import SIGNING
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
-from kubefort_agent.core.components import component, disks, host_files
+from kubefort_agent.core.components import component, disks, host_files, kernel_settings
 from kubefort_agent.core.components.bundled_runtime import planned_facts, with_bundled_runtime
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.coordinator import coordinator
 from kubefort_agent.core.components.etcd import founding, peer_url
 from kubefort_agent.core.components.hardening import still_used
-from kubefort_agent.core.components.kernel_settings import LIMITS, MODULES, sysctls
 from kubefort_agent.core.components.kubelet import api_server, digest, kubelet
 from kubefort_agent.core.components.network import routes
 from kubefort_agent.core.components.network_managers import network_managers
@@ -50,7 +49,6 @@ from kubefort_agent.core.resources.kubelet_settings import KubeletSettings
 from kubefort_agent.core.resources.label import labelled
 from kubefort_agent.core.resources.limits_at_boot import LimitsAtBoot
 from kubefort_agent.core.resources.masquerade import Masquerade
-from kubefort_agent.core.resources.module import Module
 from kubefort_agent.core.resources.package_version import PackageVersion
 from kubefort_agent.core.resources.peer_redirect import PeerRedirect
 from kubefort_agent.core.resources.proxy_mode import ProxyMode
@@ -170,12 +168,14 @@ def _prepared_stage(context: Context, versions: Sequence[Context]) -> Iterator[R
     spec = context.spec
     if not keeps_swap(spec.cluster):
         yield NoSwap()
-    for name in (*MODULES, *proxy_modules(spec.cluster), *spec.modules):
-        yield Module(name)
-    yield from sysctls(spec)
+    yield from kernel_settings.modules(spec)
+    yield from kernel_settings.sysctls(spec)
+    yield from kernel_settings.chosen_sysctls(spec)
     yield from host_files.resources(context)
-    yield from LIMITS  # after the files, which may set them
-    yield LimitsAtBoot(LIMITS)
+    yield host_files.system_files(spec.cluster)  # before any unit is started
+    limits = kernel_settings.limits(spec)
+    yield from limits  # after the files, which may set them
+    yield LimitsAtBoot(limits)
     yield Firewall(for_host(spec))
     yield from network_managers()
     yield from disks.guards(spec)

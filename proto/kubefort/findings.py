@@ -335,6 +335,19 @@ SETTING_OVERRIDE = declare(
     _on_host("remove the other value and restart {parameter}, or make cluster.yaml agree with it"),
     from_agent=True,
 )
+UNIT_FILE_FAILING = declare(
+    "UnitFileFailing",
+    "warning",
+    "a unit that has a unit file or a drop-in from `files` fails",
+    by_hand(
+        "correct {parameter} or remove it from `files` in cluster.yaml (`files: []` if it is the last), and apply",
+        "kfctl",
+        "apply",
+        "-f",
+        "cluster.yaml",
+    ),
+    from_agent=True,
+)
 DUPLICATE_MANIFEST = declare(
     "DuplicateManifest",
     "warning",

@@ -15,6 +15,7 @@ from kubefort_agent.features.health.host_health import HealthWatcher
 from kubefort_agent.features.health.kept_data import KeptDataWatcher
 from kubefort_agent.features.health.owner_settings import SettingsWatcher
 from kubefort_agent.features.health.runtime_versions import RuntimeWatcher
+from kubefort_agent.features.health.unit_files import UnitFileWatcher
 from kubefort_agent.features.reboot.required import RebootWatcher
 from kubefort_agent.features.service_addresses.address_status import ServiceAddressWatcher
 from kubefort_agent.features.service_addresses.forwarding import ForwardingWatcher
@@ -35,6 +36,7 @@ WATCHERS: tuple[type[HostWatcher], ...] = (
     KeptDataWatcher,
     EtcdMetricsWatcher,
     SettingsWatcher,
+    UnitFileWatcher,
     RuntimeWatcher,
     RebootWatcher,
     VipWatcher,

@@ -14,6 +14,7 @@ from kubefort.system import file_status
 from kubefort.system.files import text_or_empty
 from kubefort.system.process import CommandFailed, run, stream_lines
 
+from kubefort_agent.system import loaded_files, systemd
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.processes import procfs
 
@@ -30,6 +31,30 @@ _SAME_FLAVOR = {"deb", "bpo", "sp", "rc", "b"}
 def boot_id(root: Path) -> str:
     """Return the kernel's random ID of this boot, or "" if it cannot be read."""
     return text_or_empty(root / "proc/sys/kernel/random/boot_id").strip()
+
+
+def current_period(root: Path, unit: str) -> str:
+    """Return the ID of a unit's current run, or "" if it is stopped. Without a unit, return the ID of the boot."""
+    if unit:
+        return systemd.invocation(unit, root) or ""
+    return boot_id(root)
+
+
+def awaits_loading(root: Path, file: loaded_files.LoadedFile) -> bool:
+    """Return whether the system still works with another content than a file has."""
+    has_changed = bool(file.period) and file.digest != file.loaded_digest
+    return has_changed and file.period == current_period(root, file.unit)
+
+
+def _file_reasons(root: Path) -> list[str]:
+    """Return a reason for each file from `files` that has not taken effect. Raises OSError."""
+    reasons = []
+    for path, file in sorted(loaded_files.read(root).items()):
+        if awaits_loading(root, file):
+            change = "was removed" if file.digest == loaded_files.ABSENT else "was written"
+            start = f"{file.unit} started" if file.unit else "the boot"
+            reasons.append(f"{path} {change} after {start}")
+    return reasons
 
 
 class _KernelRelease(NamedTuple):
@@ -78,7 +103,12 @@ class RebootCheck:
 
     def reasons(self) -> tuple[str, ...] | None:
         """Return all reasons why a reboot is required, or None if the host has changed since the last refresh."""
-        return self._reasons if self._token == self._fingerprints() else None
+        if self._token != self._fingerprints():
+            return None
+        try:
+            return (*self._reasons, *_file_reasons(self._root))
+        except OSError:
+            return None
 
     async def refresh(self) -> bool:
         """Check again if that is necessary, and return whether it was."""

@@ -38,7 +38,7 @@ def has_module(name: str, root: Path) -> bool:
     if any(line.startswith(f"{name} ") for line in loaded):
         return True
     built_in = text_or_empty(root / "lib/modules" / platform.release() / "modules.builtin").splitlines()
-    return any(Path(path).stem == name for path in built_in)
+    return any(Path(path).stem.replace("-", "_") == name for path in built_in)
 
 
 async def load_module(name: str, root: Path) -> str | None:

@@ -11,7 +11,7 @@ from kubefort_agent.system.fingerprint import fingerprint
 UNITS = Path("/etc/systemd/system")
 RUNNING = Path("/run/systemd/units")
 
-_PROPERTIES = ("Id", "LoadState", "ActiveState", "UnitFileState", "NeedDaemonReload", "DropInPaths")
+_PROPERTIES = ("Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "NeedDaemonReload", "DropInPaths")
 
 
 @dataclass(frozen=True)
@@ -23,6 +23,7 @@ class UnitState:
     file: str
     needs_reload: bool
     drop_ins: tuple[str, ...] = ()
+    sub_state: str = ""
 
     @property
     def exists(self) -> bool:
@@ -39,6 +40,12 @@ class UnitState:
     @property
     def running(self) -> bool:
         return self.active in ("active", "activating", "reloading")
+
+    @property
+    def failing(self) -> bool:
+        """Whether the unit has failed, waits for a restart after it exited, or is stopped and has an invalid file."""
+        cannot_start = self.load in ("bad-setting", "error") and not self.running
+        return cannot_start or self.active == "failed" or self.sub_state.startswith("auto-restart")
 
 
 _ABSENT = UnitState(load="not-found", active="inactive", file="", needs_reload=False)
@@ -144,6 +151,7 @@ def _parse(block: str) -> UnitState:
         file=fields.get("UnitFileState", ""),
         needs_reload=fields.get("NeedDaemonReload") == "yes",
         drop_ins=tuple(fields.get("DropInPaths", "").split()),
+        sub_state=fields.get("SubState", ""),
     )
 
 

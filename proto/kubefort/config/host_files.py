@@ -58,7 +58,6 @@ _MANAGED = (
     *("/usr/local/bin/kubelet", "/usr/local/bin/kubectl", "/usr/local/bin/kubeadm"),
 )
 """Files and directories, as glob patterns, that the kernel, kubelet or Kubefort manages."""
-_READ_AT_BOOT = ("/etc/sysctl.conf", "/etc/sysctl.d/*", "/etc/modules", "/etc/modules-load.d/*", "/etc/modprobe.d/*")
 
 DOCKER_HUB = "docker.io"
 _DOCKER_HUB_NAMES = re.compile(r"(((index|registry|registry-1)\.)?docker\.io|(registry\.)?hub\.docker\.com)(:443)?")
@@ -131,11 +130,7 @@ def _docker_hub_alias_errors(cluster: Cluster) -> Iterator[ConfigProblem]:
 
 
 def warnings(cluster: Cluster) -> Iterator[ConfigProblem]:
-    """Yield a warning for each setting of `files`, `registries` and `proxy` that does less than it seems to."""
-    yield from _read_at_boot_warnings("files", cluster.files)
-    for index, pool in enumerate(cluster.node_pools):
-        yield from _read_at_boot_warnings(f"nodePools[{index}].files", pool.files)
-
+    """Yield a warning for each setting of `registries` and `proxy` that does less than it seems to."""
     api_server = cluster.component("kube-apiserver")
     has_proxy_variable = any(variable.upper() == "HTTPS_PROXY" for variable in api_server.extra_envs)
     # Warn if `proxy` covers the OIDC provider's URL, because the API server would still connect directly.
@@ -153,10 +148,24 @@ def warnings(cluster: Cluster) -> Iterator[ConfigProblem]:
             yield ConfigProblem(f"registries.{name}.username", message, "warning")
 
 
-def _read_at_boot_warnings(path: str, files: Sequence[HostFile]) -> Iterator[ConfigProblem]:
-    for index, file in enumerate(files):
-        if any(PurePosixPath(file.path).match(pattern) for pattern in _READ_AT_BOOT):
-            message = "Kubefort does not load this file; it takes effect when a host reboots"
+def reboot_warnings(old: Cluster, new: Cluster) -> Iterator[ConfigProblem]:
+    """Yield a warning for each file that is read only at boot, and that the change from `old` to `new` adds or alters.
+
+    Both must name their sources in the same way, such as by references to stored files.
+    """
+    yield from _reboot_warnings("files", old.files, new.files)
+    for index, pool in enumerate(new.node_pools):
+        old_pool = old.node_pool(pool.name)
+        yield from _reboot_warnings(f"nodePools[{index}].files", old_pool.files if old_pool else (), pool.files)
+
+
+def _reboot_warnings(path: str, old: Sequence[HostFile], new: Sequence[HostFile]) -> Iterator[ConfigProblem]:
+    for index, file in enumerate(new):
+        if host_files.is_read_at_boot(file.path) and file not in old:
+            message = (
+                f"{file.path} takes effect when a host reboots; run `kfctl node reboot --all --if-required` "
+                "afterwards, or use `sysctls` and `kernelModules`, which take effect at once"
+            )
             yield ConfigProblem(f"{path}[{index}].path", message, "warning")
 
 

@@ -1,12 +1,15 @@
 """Accept `extraArgs` and `extraEnvs` as kubeadm's lists of name and value, and with unquoted numbers and booleans.
 
-Also accept a name alone as an entry of `addons`.
+Also accept a name alone as an entry of `addons`, and `sysctls` in every spelling that sysctl(8) accepts.
 """
 
+import re
 from typing import Any
 
+from kubefort.config.kernel import is_sysctl_name
 from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import ParsedYaml, child
+from kubefort.model.settings.kernel import sysctl_name
 
 
 def normalize(source: ParsedYaml) -> list[ConfigProblem]:
@@ -20,6 +23,13 @@ def normalize(source: ParsedYaml) -> list[ConfigProblem]:
     if isinstance(addons, list):
         source.data["addons"] = [{"name": addon} if isinstance(addon, str) else addon for addon in addons]
 
+    _normalize_sysctls(source, "sysctls", source.data)
+    pools = source.data.get("nodePools")
+    if isinstance(pools, list):
+        for index, pool in enumerate(pools):
+            if isinstance(pool, dict):
+                _normalize_sysctls(source, child(child("nodePools", index), "sysctls"), pool)
+
     problems: list[ConfigProblem] = []
     components = source.data.get("components")
     if isinstance(components, dict):
@@ -27,6 +37,28 @@ def normalize(source: ParsedYaml) -> list[ConfigProblem]:
             if isinstance(settings, dict):
                 problems += _normalize_component(source, child("components", name), settings)
     return problems
+
+
+def _normalize_sysctls(source: ParsedYaml, path: str, owner: dict[str, Any]) -> None:
+    """Rewrite the `sysctls` of the cluster or a pool in place, so that two spellings of one setting compare equal."""
+    given = owner.get("sysctls")
+    if not isinstance(given, dict):
+        return
+    normalized: dict[str, Any] = {}
+    for written_name, written_value in given.items():
+        written_path = child(path, written_name)
+        value = _as_written(source, written_path, written_value)
+        if isinstance(value, str):
+            # A line break within the value stays, for the validation to report.
+            value = re.sub(r"[ \t]+", " ", value.strip())
+        name = sysctl_name(written_name) if is_sysctl_name(written_name) else written_name
+        if name in given or name in normalized:  # the validation reports a second spelling
+            name = written_name
+        normalized[name] = value
+        for positions in (source.keys, source.values):
+            if written_path in positions:
+                positions.setdefault(child(path, name), positions[written_path])
+    owner["sysctls"] = normalized
 
 
 def _normalize_component(source: ParsedYaml, path: str, settings: dict[str, Any]) -> list[ConfigProblem]:
@@ -53,6 +85,11 @@ def schemas() -> dict[str, object]:
         "extraArgs": {"anyOf": [{"type": "object", "additionalProperties": flag_value}, list_of_pairs]},
         "extraEnvs": {"anyOf": [{"type": "object", "additionalProperties": scalar}, list_of_pairs]},
     }
+
+
+def sysctls_schema() -> dict[str, object]:
+    """Return the JSON Schema of `sysctls`, with the unquoted numbers that `normalize` accepts."""
+    return {"type": "object", "additionalProperties": {"type": ["string", "number", "null"]}}
 
 
 def _list_to_map(source: ParsedYaml, path: str, items: list[Any]) -> tuple[dict[str, Any], list[ConfigProblem]]:

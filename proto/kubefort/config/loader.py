@@ -242,6 +242,8 @@ def schema() -> bytes:
 
     # Add the alternative forms that kubeadm_forms.normalize accepts.
     definitions["ComponentSettings"]["properties"] |= kubeadm_forms.schemas()
+    for owner in ("ClusterFile", "NodePool"):
+        definitions[owner]["properties"]["sysctls"] |= kubeadm_forms.sysctls_schema()
     addons = definitions["ClusterFile"]["properties"]["addons"]
     addons["items"] = {"anyOf": [addons["items"], {"enum": list(KNOWN)}]}
 

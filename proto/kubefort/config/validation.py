@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kubefort.config import addons, bgp, cis, host_files, node_settings, power
+from kubefort.config import addons, bgp, cis, host_files, kernel, node_settings, power
 from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import ConfigProblem, Severity, has_errors
@@ -142,6 +142,7 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     for name, settings in cluster.components.items():
         problems += _name_and_run_mode_problems(name, settings)
 
+    problems += kernel.errors(cluster)
     problems += host_files.errors(cluster)
     if not _has_error_in(problems, "registries.", "files"):
         problems += host_files.warnings(cluster)

@@ -18,6 +18,7 @@ from kubefort.model.reports.crash_signatures import explain
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.settings.host_files import unit_of
 from kubefort.model.text import duration
 
 EXPIRES_SOON_S = 30 * 86400.0
@@ -229,9 +230,25 @@ def _check_components(host: HostOverview, status: NodeStatus, overview: Overview
         if condition.failed or condition.unknown:
             run_mode = host.run_modes.get(condition.name)
             has_quorum = _is_healthy_anywhere(overview, "etcd")
-            yield unhealthy(
+            finding = unhealthy(
                 host.name, condition, run_mode, overview.time, connected=host.connected, has_quorum=has_quorum
             )
+            yield _with_unit_files(finding, status)
+
+
+def _with_unit_files(finding: Finding, status: NodeStatus) -> Finding:
+    """Add the files from `files` that the unit of an unhealthy component has, because they are the likely cause."""
+    unit = f"{unit_name(finding.subject)}.service"
+    for check in status.warnings:
+        if check.name == findings.UNIT_FILE_FAILING.id and unit_of(check.parameter) == unit:
+            todo = findings.UNIT_FILE_FAILING.fixes_for(finding.host, check.parameter)
+            finding = replace(
+                finding,
+                detail=f"{finding.detail}; {check.message}",
+                fixes=fixes.ordered((*todo, *finding.fixes)),
+                variant=f"{finding.variant} {check.parameter}",
+            )
+    return finding
 
 
 def unhealthy(

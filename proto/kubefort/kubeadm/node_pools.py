@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.model.settings.cluster import Cluster, NodePool, Taint
+from kubefort.model.settings.kernel import merged_sysctls
 
 POOL_LABEL = "kubefort.io/pool"
 """The label of a node that names its pool. A kubelet can change it, so Kubefort never reads it from a Node."""
@@ -14,14 +15,19 @@ _KUBERNETES_DOMAINS = (".kubernetes.io", ".k8s.io")
 
 
 def with_pool(cluster: Cluster, pool: NodePool | None) -> Cluster:
-    """Return the cluster with a pool's kubelet settings and files laid over it, or unchanged if `pool` is None."""
+    """Return the cluster with a pool's settings and files laid over it, or unchanged if `pool` is None."""
     if pool is None:
         return cluster
     files = {file.path: file for file in cluster.files}
     for file in pool.files:
         # Every host of the pool gets the file, even if no component uses it.
         files[file.path] = replace(file, all_hosts=True)
-    return replace(for_host(cluster, pool.own_kubelet), files=tuple(files.values()))
+    return replace(
+        for_host(cluster, pool.own_kubelet),
+        files=tuple(files.values()),
+        sysctls=merged_sysctls(cluster.sysctls, pool.sysctls),
+        kernel_modules=tuple(dict.fromkeys((*cluster.kernel_modules, *pool.kernel_modules))),
+    )
 
 
 def node_labels(pool: NodePool | None, host_labels: Mapping[str, str]) -> dict[str, str]:

@@ -21,6 +21,7 @@ from kubefort_agent.core.resources.containerd_merge import MirrorLogin
 from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.host_files import Insert, OperatorFile, RegistryLogin
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY, Secret
+from kubefort_agent.core.resources.system_files import OperatorUnitFile, SystemFiles
 
 LOGINS = KUBELET / "config.json"
 """kubelet passes these credentials to the runtime with each pull (kubernetes.io/docs/concepts/containers/images)."""
@@ -42,13 +43,21 @@ def resources(context: Context) -> Iterator[Resource]:
         content: Insert | str = file.content or ""
         if file.source:
             content = Insert(host_files.secret_name(file.source))
-        yield OperatorFile(Path(file.path), (content,), mode=int(file.mode, 8))
+        kind = OperatorUnitFile if host_files.is_unit_file(file.path) else OperatorFile
+        yield kind(Path(file.path), (content,), mode=int(file.mode, 8))
     yield from _registries(cluster, Path(context.facts.containerd_certs_dir))
     if cluster.proxy is not None:
         yield OperatorFile(PROXY_ENVIRONMENT, tuple(_proxy_environment(cluster.proxy, no_proxy(spec))))
         drop_in = f"[Service]\nEnvironmentFile=-{PROXY_ENVIRONMENT}\n".encode()
         for unit in ("containerd.service", "kubelet.service"):
             yield File(Path(f"/etc/systemd/system/{unit}.d/kubefort-proxy.conf"), drop_in, unit=unit)
+
+
+def system_files(cluster: Cluster) -> SystemFiles:
+    """Return the resource that makes the system follow `files`. It exists without files too, to notice a removal."""
+    paths = [file.path for file in cluster.files]
+    read_by_system = [path for path in paths if host_files.is_unit_file(path) or host_files.is_read_at_boot(path)]
+    return SystemFiles(tuple(read_by_system))
 
 
 def with_files(component: Component, cluster: Cluster) -> Component:

@@ -4,9 +4,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError
+from kubefort.model.hosts import reasons
 from kubefort.system import files
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import Resource, ResourceError
 from kubefort_agent.core.resources.lines import has_line, with_line
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RemoveLine
@@ -46,3 +47,17 @@ class Module(Resource):
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (RemoveLine(str(PATH), self.name),)
+
+
+@dataclass(frozen=True)
+class ChosenModule(Module):
+    """A module from `kernelModules`. One that does not load is not kept for the next boot."""
+
+    async def apply(self, host: Host) -> None:
+        error = None
+        if not kernel.has_module(self.name, host.root):
+            error = await kernel.load_module(self.name, host.root)
+        if not kernel.has_module(self.name, host.root):
+            reason = error or "modprobe loaded no module of this name; it is an alias, or /etc/modprobe.d disables it"
+            raise ResourceError(reasons.KERNEL_SETTING_FAILED, f"cannot load kernel module {self.name}: {reason}")
+        await super().apply(host)

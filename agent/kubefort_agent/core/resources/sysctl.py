@@ -5,15 +5,17 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.system import files
+from kubefort.model.hosts import reasons
+from kubefort.system import file_status, files
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import Resource, ResourceError
 from kubefort_agent.core.resources.lines import has_line, with_line
-from kubefort_agent.core.resources.undo import RestoreSysctl, Undo
-from kubefort_agent.core.resources.undo_files import RemoveLine
+from kubefort_agent.core.resources.undo import RestoreSavedSysctl, RestoreSysctl, Undo
+from kubefort_agent.core.resources.undo_files import RemoveDirectory, RemoveLine
 from kubefort_agent.system import Host, kernel, overrides
 
 PATH = Path("/etc/sysctl.d/99-kubefort.conf")
+SAVED_VALUES = Path("/var/lib/kubefort/sysctls")
 
 
 @dataclass(frozen=True)
@@ -65,6 +67,54 @@ class Sysctl(Resource):
         if current is None:
             return (remove_line,)
         return RestoreSysctl(self.name, current), remove_line
+
+
+@dataclass(frozen=True)
+class ChosenSysctl(Sysctl):
+    """A parameter from `sysctls`. A value that the kernel does not take is not kept for the next boot.
+
+    The previous value is saved just before the first change, and not in the ledger: the parameter may exist only once
+    a module is loaded. The key differs from that of a KernelLimit, whose entry in the ledger undoes nothing.
+    """
+
+    @property
+    def key(self) -> str:
+        return f"kernel parameter {self.name}"
+
+    @property
+    def _saved_path(self) -> Path:
+        return SAVED_VALUES / self.name.replace("/", ":")
+
+    async def apply(self, host: Host) -> None:
+        current = kernel.read_sysctl(self.name, host.root)
+        if current is None:
+            raise self._failure(
+                "this host's kernel has no such parameter; check its name, or add its module to kernelModules"
+            )
+        if not file_status.exists(host.path(self._saved_path)):
+            files.write(host.path(self._saved_path), current, 0o600)
+        if current != self._normalized_value:
+            self._set(host)
+        files.write(host.path(PATH), with_line(host.path(PATH), self.line, first_word=self.name))
+
+    def _set(self, host: Host) -> None:
+        try:
+            kernel.write_sysctl(self.name, self.value, host.root)
+        except OSError as error:
+            raise self._failure(f"the kernel rejects it: {error.strerror}") from error
+        reported = kernel.read_sysctl(self.name, host.root)
+        if reported != self._normalized_value:
+            raise self._failure(f'the kernel reports "{reported}" instead; write the value as the kernel reports it')
+
+    def _failure(self, reason: str) -> ResourceError:
+        return ResourceError(reasons.KERNEL_SETTING_FAILED, f'cannot set {self.name} to "{self.value}": {reason}')
+
+    async def undo(self, host: Host) -> tuple[Undo, ...]:
+        return (
+            RemoveLine(str(PATH), self.line),
+            RestoreSavedSysctl(self.name, str(self._saved_path)),
+            RemoveDirectory(str(SAVED_VALUES)),
+        )
 
 
 @dataclass(frozen=True)

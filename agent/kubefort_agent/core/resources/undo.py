@@ -48,6 +48,26 @@ class RestoreSysctl(UndoStep, frozen=True):
             kernel.write_sysctl(self.name, self.value, host.root)
 
 
+class RestoreSavedSysctl(UndoStep, frozen=True):
+    """Gives a kernel parameter the value in the file `saved`. Without that file, the parameter was never set."""
+
+    name: str
+    saved: str
+
+    async def run(self, host: Host) -> None:
+        saved = host.path(self.saved)
+        if not file_status.exists(saved):
+            return
+        value = saved.read_text()
+        if kernel.read_sysctl(self.name, host.root) not in (None, value):
+            try:
+                kernel.write_sysctl(self.name, value, host.root)
+            except OSError as error:  # some parameters can only be raised, such as kernel.kexec_load_disabled
+                message = f"cannot set {self.name} back to {value}, so it keeps its value until the next boot: {error}"
+                host.event("SysctlNotRestored", message, ())
+        files.remove(saved)
+
+
 class RemoveUnit(UndoStep, frozen=True):
     """Stops, disables and removes a unit that the agent wrote.
 
@@ -391,6 +411,7 @@ Undo = Union[  # noqa: UP007 - msgspec needs the types at run time
     RemoveDirectory,
     RemoveLine,
     RestoreSysctl,
+    RestoreSavedSysctl,
     RemoveUnit,
     RestoreUnit,
     RemoveContainerdUnit,

@@ -139,7 +139,10 @@ class RemoveDirectory(UndoStep, frozen=True):
 
 
 class RemoveLine(UndoStep, frozen=True):
-    """Removes a line from a shared configuration file, and removes the file with its last line."""
+    """Removes a line from a shared configuration file, and removes the file with its last line.
+
+    A line of the form NAME = VALUE is removed with any value, because the value may have changed since.
+    """
 
     path: str
     line: str
@@ -148,7 +151,8 @@ class RemoveLine(UndoStep, frozen=True):
         path = host.path(self.path)
         if not file_status.exists(path):
             return
-        remaining_lines = [line for line in path.read_text().splitlines() if line != self.line]
+        name = self.line.partition(" = ")[0]
+        remaining_lines = [line for line in path.read_text().splitlines() if line.partition(" = ")[0] != name]
         has_settings = any(line and not line.startswith("#") for line in remaining_lines)
         if has_settings:
             files.write(path, "\n".join(remaining_lines) + "\n")

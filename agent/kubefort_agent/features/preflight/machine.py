@@ -7,14 +7,14 @@ from pathlib import Path
 
 from kubefort import findings
 from kubefort.kubeadm.kubelet import keeps_swap
-from kubefort.kubeadm.proxy import proxy_modules
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
+from kubefort.model.settings.kernel import chosen_modules, merged_sysctls
 from kubefort.model.versions import parse
 from kubefort.system import file_status
 from kubefort.system.process import CommandFailed, run
 
-from kubefort_agent.core.components.kernel_settings import MODULES
+from kubefort_agent.core.components import kernel_settings
 from kubefort_agent.system import Host, facts, kernel, swap, unit_files
 from kubefort_agent.system.packages import install_command
 
@@ -116,10 +116,24 @@ async def swap_areas(host: Host, spec: NodeSpec) -> list[Check]:
 async def modules(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the required kernel modules are available. The next stage loads them."""
     checks = []
-    for name in (*MODULES, *proxy_modules(spec.cluster), *spec.modules):
+    for module in kernel_settings.modules(spec):
+        name = module.name
         if not kernel.has_module(name, host.root) and not await _can_load(name):
             hint = install_command(host, "linux", **MODULE_PACKAGES)
             checks.append(Check(f"Module-{name}", "error", f"kernel module {name} not found", hint))
+    return checks
+
+
+async def parameters(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the kernel has the parameters in `sysctls`, unless a module that is not loaded yet may add them."""
+    if not all(kernel.has_module(name, host.root) for name in chosen_modules(spec.cluster)):
+        return []
+    checks = []
+    for name in merged_sysctls(spec.cluster.sysctls):
+        comes_with_needed_module = name.startswith(("net.bridge.", "net.netfilter.", "net.ipv4.vs."))
+        if not comes_with_needed_module and kernel.read_sysctl(name, host.root) is None:
+            hint = "add its module to kernelModules, or set the parameter only in a pool whose hosts have it"
+            checks.append(Check("Sysctl", "error", f"the kernel has no parameter {name}, which `sysctls` sets", hint))
     return checks
 
 
@@ -139,4 +153,5 @@ CHECKS = {
     "TimeSync": time_sync,
     "Swap": swap_areas,
     "Module": modules,
+    "Sysctl": parameters,
 }

@@ -300,8 +300,9 @@ class NodePool(Document, frozen=True):
     """Flags that override `components.kubelet.extraArgs` in this pool."""
     files: tuple[HostFile, ...] = ()
     """Files that all hosts of this pool get, and no others. Each replaces the entry of `files` with the same path."""
-    sysctls: dict[str, str] = {}
-    """Kernel parameters that override `sysctls` in this pool."""
+    sysctls: dict[str, str | None] = {}
+    """Kernel parameters that add to `sysctls` in this pool, or override it. With `null`, the pool's hosts do not get
+    the cluster's value."""
     kernel_modules: tuple[str, ...] = ()
     """Kernel modules that this pool loads besides `kernelModules`."""
 
@@ -537,17 +538,20 @@ class Cluster(Document, frozen=True):
     node_pools: Annotated[
         tuple[NodePool, ...], Setting("operation", on_hosts=False, kept="their files can hold keys")
     ] = ()
-    """[Pools of workers](../tasks/node-pools.md) with their own labels, taints, kubelet settings and files.
+    """[Pools of workers](../tasks/node-pools.md) with their own labels, taints, files, and kubelet and kernel
+    settings.
 
     Example: [{name: gpu, taints: [{key: gpu, effect: NoSchedule}], kubelet: {maxPods: 30}}]
     """
-    sysctls: Annotated[dict[str, str], Setting("rollout", public=True)] = {}
-    """Kernel parameters of every host.
+    sysctls: Annotated[dict[str, str | None], Setting("rollout", public=True)] = {}
+    """[Kernel parameters](../tasks/kernel-settings.md) that every host sets at once and at each boot. With `null`, a
+    parameter is not set, and gets back the value that it had before.
 
-    Example: {vm.max_map_count: "262144"}
+    Example: {vm.max_map_count: "1048576"}
     """
     kernel_modules: Annotated[tuple[str, ...], Setting("rollout", public=True)] = ()
-    """Kernel modules that every host loads, also at boot.
+    """[Kernel modules](../tasks/kernel-settings.md) that every host loads at once and at each boot, before it sets
+    `sysctls`. A module that you remove stays loaded until the next boot.
 
     Example: [nvme_tcp]
     """

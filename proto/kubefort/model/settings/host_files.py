@@ -25,6 +25,39 @@ _KUBELET_DIRECTORY_FLAGS = ("config-dir", "image-credential-provider-bin-dir")
 _SECCOMP = "/var/lib/kubelet/seccomp/"
 """A pod on any node can name a profile in this directory, which is read when its container starts."""
 
+_SYSTEM_DIRECTORY = r"/(?:etc|lib|usr/lib|usr/local/lib)"
+_READ_AT_BOOT = re.compile(
+    r"/etc/(sysctl\.conf|modules|systemd/system\.conf)"
+    rf"|{_SYSTEM_DIRECTORY}/(sysctl|modules-load|modprobe|binfmt|tmpfiles|systemd/system\.conf)\.d/[^/]+\.conf"
+    rf"|{_SYSTEM_DIRECTORY}/udev/rules\.d/[^/]+\.rules"
+)
+_UNIT_TYPE = r"(?:service|socket|mount|automount|swap|target|path|timer|slice|scope|device)"
+_UNIT_FILE = re.compile(
+    rf"{_SYSTEM_DIRECTORY}/systemd/system/(?:(?P<unit>[^/]+\.{_UNIT_TYPE})(?:\.d/[^/]+\.conf)?|{_UNIT_TYPE}\.d/[^/]+\.conf)"
+)
+
+
+def is_read_at_boot(path: str) -> bool:
+    """Return whether the system reads the file at `path` only while it boots."""
+    return _READ_AT_BOOT.fullmatch(path) is not None
+
+
+def is_unit_file(path: str) -> bool:
+    """Return whether `path` is a unit file or a drop-in of systemd."""
+    return _UNIT_FILE.fullmatch(path) is not None
+
+
+def unit_of(path: str) -> str | None:
+    """Return the unit whose file or drop-in `path` is. Return None for any other file, and for one of many units.
+
+    A template (getty@.service), a prefix (user-.slice.d) and a type (service.d) each stand for many units.
+    """
+    match = _UNIT_FILE.fullmatch(path)
+    unit = match["unit"] if match else None
+    if unit is None or unit.rpartition(".")[0].endswith(("@", "-")):
+        return None
+    return unit
+
 
 def is_stored(source: str) -> bool:
     """Return whether `source` refers to a file on the coordinator."""

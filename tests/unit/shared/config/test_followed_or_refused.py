@@ -93,7 +93,7 @@ def test_settings(text: str, severity: str) -> None:
         ("/etc/kubernetes/pki/etcd/backup-client.crt", ""),
         ("/etc/kubernetes/encryption/kms.yaml", ""),
         ("/run/flannel/subnet.env", ""),
-        ("/etc/sysctl.d/90-own.conf", "warning"),
+        ("/etc/sysctl.d/90-own.conf", ""),
         *((each, "error") for each in ("/run/docker.sock", "/var/run/dbus/system_bus_socket", "/run/xtables.lock")),
         *((each, "error") for each in ("/lib/kubefort/a", "/etc/kubernetes/haproxy/haproxy.cfg")),
         ("/var/lib/kubelet", "error"),

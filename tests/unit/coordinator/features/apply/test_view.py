@@ -96,6 +96,8 @@ SAMPLES: dict[str, Any] = {
     "podNetwork": "external",
     "podTunnel": "always",
     "podMtu": 9000,
+    "sysctls": {"vm.max_map_count": "1048576"},
+    "kernelModules": ["nvme_tcp"],
     "containerRuntime": {"source": "host"},
     "keyAlgorithm": "RSA-2048",
     "encryptionAtRest": False,
@@ -180,6 +182,8 @@ SAMPLES: dict[str, Any] = {
             "kubelet": {"maxPods": 30, "staticPodURLHeader": {"X-Who": [SECRET]}},
             "kubeletExtraArgs": {"manifest-url-header": f"X-Who:{SECRET}"},
             "files": [{"path": "/etc/a", "source": "password"}, {"path": "/etc/b", "content": SECRET}],
+            "sysctls": {"vm.swappiness": "10", "vm.max_map_count": None},
+            "kernelModules": ["vfio_pci"],
         }
     ],
     "controlPlaneWorkloads": True,
