@@ -160,7 +160,7 @@ SAMPLES: dict[str, Any] = {
             "name": "gpu",
             "labels": {"example.org/token": "a1b2c3"},
             "taints": [{"key": "gpu", "effect": "NoSchedule", "registrationOnly": True}],
-            "sysctls": {"vm.swappiness": "1"},
+            "sysctls": {"vm.swappiness": "1", "vm.max_map_count": None},
             "kernelModules": ["nvidia"],
             "kubelet": {"maxPods": 30, "staticPodURLHeader": {"X-Who": [SECRET]}},
             "kubeletExtraArgs": {"manifest-url-header": f"X-Who:{SECRET}"},

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from kubefort.config import addon_files, complete, loader
+from kubefort.config import addon_files, complete, host_files, loader
 from kubefort.config.loader import ClusterFile, WrittenSettings
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.operations.operation import ConvertArguments
@@ -67,6 +67,7 @@ def resolve(source: Source, cluster: Cluster, running: ClusterFile, coordinator:
         outcome = replace(loader.overlay(running, file, written), hosts=with_all_hosts.hosts)
     kept += kept_sans
     removals = omissions.removals(running, addon_files.with_stored(outcome, source.stored), written, source.secrets)
+    warnings += map(str, host_files.reboot_warnings(running, outcome))
     if not file.complete:
         return Resolution(file, written, warnings, removals, kept)
 
