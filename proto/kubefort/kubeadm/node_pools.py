@@ -1,6 +1,6 @@
 """What a node pool gives to its hosts. The order is cluster, pool, host: each overrides the one before it. Pure."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
@@ -37,6 +37,11 @@ def node_taints(pool: NodePool | None, host_taints: tuple[Taint, ...]) -> tuple[
         return host_taints
     taints = {(taint.key, taint.effect): taint for taint in (*pool.taints, *host_taints)}
     return tuple(taints.values())
+
+
+def lasting(taints: Iterable[Taint]) -> tuple[Taint, ...]:
+    """Return the taints that a node keeps, which are all but those for registration only."""
+    return tuple(taint for taint in taints if not taint.registration_only)
 
 
 def registration_labels(pool: NodePool | None, host_labels: Mapping[str, str]) -> dict[str, str]:

@@ -11,7 +11,7 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import host_capacity, node_prefix
 from kubefort.kubeadm.kubelet import for_host
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, OWN_PROXY, PROXY, components_of
-from kubefort.kubeadm.node_pools import registration_labels, with_pool
+from kubefort.kubeadm.node_pools import lasting, registration_labels, with_pool
 from kubefort.model.hosts.spec import STAGES, Artifact, Balancer, Node, NodeSpec, Stage, Upgrade
 from kubefort.model.network import bgp
 from kubefort.model.settings import named_addons
@@ -108,7 +108,8 @@ def node_of(cluster: Cluster, host: HostRecord) -> Node:
         role=host.role,
         pod_cidrs=pod_cidrs(cluster, host.pod_index),
         labels=host.node_labels,
-        taints=host.node_taints,
+        # A kubelet registers with every taint, and an agent of 0.1.0 rejects a spec that has the flag.
+        taints=tuple(msgspec.structs.replace(taint, registration_only=False) for taint in host.node_taints),
         second_address=second_address(cluster, host) or "",
         previous_addresses=host.previous_addresses,
         registration_labels=registration_labels(host.pool, host.labels),
@@ -122,8 +123,12 @@ def peer_of(cluster: Cluster, host: HostRecord) -> Node:
 
 
 def labelled_node_of(cluster: Cluster, host: HostRecord) -> Node:
-    """Return `node_of`, plus the label that excludes the kube-proxy DaemonSet if the host runs its own kube-proxy."""
-    node = node_of(cluster, host)
+    """Return `node_of` as the coordinator writes it to the Node object.
+
+    It has the label that excludes the kube-proxy DaemonSet if the host runs its own kube-proxy. It lacks the taints for
+    registration only: the kubelet sets those, and a driver may remove them before the join has ended.
+    """
+    node = msgspec.structs.replace(node_of(cluster, host), taints=lasting(host.node_taints))
     runs_own_proxy = run_modes(cluster, host)[PROXY] != "static-pod"
     return msgspec.structs.replace(node, labels={**node.labels, OWN_PROXY: ""}) if runs_own_proxy else node
 

@@ -7,8 +7,9 @@ from typing import ClassVar
 from kubefort.config.validation import check_labels_and_taints
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.operations.operation import LabelArguments, NodeChange
-from kubefort.model.settings.cluster import CONTROL_PLANE, NodePool
+from kubefort.model.settings.cluster import CONTROL_PLANE, NodePool, Taint
 from kubefort.model.versions import ROLE_KEY
+from msgspec.structs import replace
 
 from kubefort_coordinator.core.checks import bgp_peers
 from kubefort_coordinator.core.clients.kubernetes import out_of_service
@@ -21,7 +22,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import Admission, OperationType
-from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase
 from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.nodes import drain
@@ -44,6 +45,8 @@ class LabelNode(Phase):
         return f"Update the labels and taints of node {self.host}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        if _only_restores(self.change):
+            return await self._restore(coordinator)
         host = coordinator.records.require_host(self.host)
         if settings := cluster_of(coordinator.records.require_cluster().cluster, host).bgp:
             await bgp_peers.check_hosts(coordinator, settings, (host,), {host.name: self.change})
@@ -54,8 +57,32 @@ class LabelNode(Phase):
         kubernetes = coordinator.kubernetes()
         if await kubernetes.get("Node", self.host) is None:
             raise Refused(f"node {self.host} not found", "run `kubectl get nodes` to list the nodes")
-        await node_write(self.host, _keeping_pool(self.change, host.pool)).send(kubernetes)
+        change = _without_outdated_repairs(self.change, coordinator.records.require_host(self.host))
+        await node_write(self.host, _keeping_pool(change, host.pool)).send(kubernetes)
         return DONE
+
+    async def _restore(self, coordinator: Coordinator) -> Outcome:
+        """Put back what the Node has lost. A Node that is gone must not hold up the rest of the operation."""
+        kubernetes = coordinator.kubernetes()
+        if await kubernetes.get("Node", self.host) is None:
+            return Done(f"the labels and taints of {self.host} were not restored, because it has no Node")
+        change = _without_outdated_repairs(self.change, coordinator.records.require_host(self.host))
+        await node_write(self.host, change).send(kubernetes)
+        return DONE
+
+
+def _only_restores(change: NodeChange) -> bool:
+    """Return whether a change puts something back on the Node, and leaves the host's record as it is."""
+    changes_record = bool(change.labels or change.taints or change.untaint)
+    return not changes_record and bool(change.restored_labels or change.restored_taints)
+
+
+def _without_outdated_repairs(change: NodeChange, host: HostRecord) -> NodeChange:
+    """Drop the repairs of labels and taints that an operator has removed or changed since the plan."""
+    wanted_labels = host.node_labels
+    labels = {key: value for key, value in change.restored_labels.items() if wanted_labels.get(key) == value}
+    taints = tuple(taint for taint in change.restored_taints if taint in host.node_taints)
+    return replace(change, restored_labels=labels, restored_taints=taints)
 
 
 def _keeping_pool(change: NodeChange, pool: NodePool | None) -> NodeChange:
@@ -64,8 +91,8 @@ def _keeping_pool(change: NodeChange, pool: NodePool | None) -> NodeChange:
         return change
     labels = {key: pool.labels.get(key) if value is None else value for key, value in change.labels.items()}
     _, unaffected_taints = apply_label_change({}, pool.taints, NodeChange(untaint=change.untaint))
-    restored_taints = [taint for taint in pool.taints if taint not in unaffected_taints]
-    return NodeChange(labels=labels, taints=(*restored_taints, *change.taints), untaint=change.untaint)
+    taints_of_pool = [taint for taint in pool.taints if taint not in unaffected_taints]
+    return replace(change, labels=labels, taints=(*taints_of_pool, *change.taints))
 
 
 def _require_no_removal_from_pool(host: HostRecord, change: NodeChange) -> None:
@@ -88,6 +115,8 @@ def _require_no_removal_from_pool(host: HostRecord, change: NodeChange) -> None:
 
 def check(arguments: LabelArguments, coordinator: Coordinator) -> None:
     """Raise like `check_change`, and Refused for the removal of a label or a taint that comes from a pool."""
+    if arguments.change.restored_labels or arguments.change.restored_taints:
+        raise InvalidInput("cannot restore labels or taints with this operation", "run `kfctl apply -f cluster.yaml`")
     check_change(arguments, coordinator)
     _require_no_removal_from_pool(coordinator.records.require_host(arguments.host), arguments.change)
 
@@ -96,6 +125,8 @@ def check_change(arguments: LabelArguments, coordinator: Coordinator) -> None:
     """Raise InvalidInput for an invalid change, and Refused for a host that has not joined or a role label."""
     drain.require_staying(arguments.host, coordinator)
     change = arguments.change
+    if _only_restores(change):
+        return
     labels = {key: value or "" for key, value in change.labels.items()}  # None removes a label
     problems = [problem.message for problem in check_labels_and_taints("", labels, change.taints)]
     if problems:
@@ -119,15 +150,19 @@ def check_change(arguments: LabelArguments, coordinator: Coordinator) -> None:
         bgp_peers.require(coordinator.records.require_cluster().cluster, (host,), {host.name: change})
 
 
+def format_taint(taint: Taint) -> str:
+    """Return a taint in kubectl's syntax."""
+    key_and_value = f"{taint.key}={taint.value}" if taint.value else taint.key
+    return f"{key_and_value}:{taint.effect}"
+
+
 def title(arguments: LabelArguments) -> str:
     """Return the operation's title, with labels and taints in kubectl syntax."""
     change = arguments.change
     words = []
     for key, value in change.labels.items():
         words.append(f"{key}-" if value is None else f"{key}={value}")
-    for taint in change.taints:
-        key_and_value = f"{taint.key}={taint.value}" if taint.value else taint.key
-        words.append(f"{key_and_value}:{taint.effect}")
+    words += [format_taint(taint) for taint in change.taints]
     words += [f"{removal}-" for removal in change.untaint]
     return f"Update node {arguments.host}: {' '.join(words)}"
 

@@ -9,12 +9,13 @@ from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
 from kubefort.errors import InvalidInput, Refused
-from kubefort.kubeadm.node_pools import node_labels, node_taints
+from kubefort.kubeadm.node_pools import lasting, node_labels, node_taints
 from kubefort.model.operations.operation import ConfigureArguments, NodeChange
 from kubefort.model.settings.cluster import WORKER, Cluster, NodePool
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 
+from kubefort_coordinator.core.clients.kubernetes.node_labels import apply_label_change
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Done, Outcome, Phase
 from kubefort_coordinator.core.operations import stored_files
@@ -117,9 +118,9 @@ def split_node_changes(arguments: ConfigureArguments, coordinator: Coordinator) 
             changes.before_rollout[name] = change
             continue
         replaced = _removals_replaced_by(pool, change)
-        rest = NodeChange(
+        rest = replace(
+            change,
             labels={key: value for key, value in change.labels.items() if key not in replaced.labels},
-            taints=change.taints,
             untaint=tuple(removal for removal in change.untaint if removal not in replaced.untaint),
         )
         if rest != NodeChange():
@@ -131,7 +132,7 @@ def split_node_changes(arguments: ConfigureArguments, coordinator: Coordinator) 
 
 def _removals_replaced_by(pool: NodePool, change: NodeChange) -> NodeChange:
     """Return the part of a change that removes labels and taints which the pool has too."""
-    taints_of_pool = {f"{taint.key}:{taint.effect}" for taint in pool.taints}
+    taints_of_pool = {f"{taint.key}:{taint.effect}" for taint in lasting(pool.taints)}
     return NodeChange(
         labels={key: None for key, value in change.labels.items() if value is None and key in pool.labels},
         untaint=tuple(removal for removal in change.untaint if removal in taints_of_pool),
@@ -175,15 +176,17 @@ def node_change(host: HostRecord, pool: NodePool | None) -> NodeChange:
     return NodeChange(labels=labels, taints=taints, untaint=removed_taints)
 
 
-def evicting_hosts(arguments: ConfigureArguments, coordinator: Coordinator) -> list[str]:
-    """Return the hosts to which their new pool adds a NoExecute taint."""
-    names = []
-    for name, pool in wanted_pools(arguments, coordinator).items():
-        host = coordinator.records.require_host(name)
-        added_taints = set(node_taints(pool, host.taints)) - set(host.node_taints)
-        if any(taint.effect == "NoExecute" for taint in added_taints):
-            names.append(name)
-    return names
+def planned_hosts(arguments: ConfigureArguments, coordinator: Coordinator) -> dict[str, HostRecord]:
+    """Return, by name, the hosts whose labels, taints or pool the change sets, as their records are afterwards."""
+    pools = wanted_pools(with_affected_hosts(arguments, coordinator), coordinator)
+    hosts = {}
+    for host in coordinator.hosts.members():
+        if host.name not in pools and host.name not in arguments.nodes:
+            continue
+        change = arguments.nodes.get(host.name, NodeChange())
+        labels, taints = apply_label_change(host.labels, host.taints, change)
+        hosts[host.name] = replace(host, labels=labels, taints=taints, pool=pools.get(host.name, host.pool))
+    return hosts
 
 
 @dataclass(frozen=True)

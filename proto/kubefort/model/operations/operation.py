@@ -170,11 +170,15 @@ class NodeChange(Document, frozen=True):
     """A change to a node's labels and taints.
 
     A label value of None removes the label. `untaint` names taints to remove as kubectl does: "key" or "key:effect".
+    `restored_labels` and `restored_taints` are those that the host or its pool has already, and that the Node has lost.
+    They change only the Node.
     """
 
     labels: dict[str, str | None] = {}
     taints: tuple[Taint, ...] = ()
     untaint: tuple[str, ...] = ()
+    restored_labels: dict[str, str] = {}
+    restored_taints: tuple[Taint, ...] = ()
 
 
 class ConfigureArguments(RolloutOptions, frozen=True):

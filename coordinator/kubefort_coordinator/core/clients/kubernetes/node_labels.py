@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from kubefort.kubeadm.node_pools import lasting
 from kubefort.model.document import Object
 from kubefort.model.hosts.spec import Node
 from kubefort.model.hosts.status import CONTAINERD_SOCKET, NodeStatus
@@ -16,9 +17,12 @@ _ROLE_TAINT = Taint(ROLE_KEY, "NoSchedule")
 
 
 def label_change_patch(current: Object, change: NodeChange) -> Object:
-    """Return the merge patch that applies an operator's change to the node `current`. See `node_patch`."""
+    """Return the merge patch that applies an operator's change to the node `current`. See `node_patch`.
+
+    A taint for registration only is not added: its driver may have done its work already, and never remove it again.
+    """
     present_labels = current["metadata"].get("labels") or {}
-    changed_labels = _changed_entries(present_labels, change.labels)
+    changed_labels = _changed_entries(present_labels, {**change.restored_labels, **change.labels})
     metadata = {"labels": changed_labels} if changed_labels else {}
 
     present_taints = _taints_of(current)
@@ -28,7 +32,8 @@ def label_change_patch(current: Object, change: NodeChange) -> Object:
     for taint in present_taints:
         if taint in fence_taints or not _is_named_in(taint["key"], taint["effect"], change.untaint):
             taints.append(taint)
-    taints = merge_taints(taints, [_as_object(taint) for taint in change.taints])
+    added_taints = lasting((*change.restored_taints, *change.taints))
+    taints = merge_taints(taints, [as_object(taint) for taint in added_taints])
     taints = merge_taints(taints, fence_taints)
     spec = {"taints": taints} if taints != present_taints else {}
     return _merge_patch(current, metadata, spec)
@@ -54,7 +59,8 @@ def _is_named_in(key: str, effect: str, names: tuple[str, ...]) -> bool:
     return key in names or f"{key}:{effect}" in names
 
 
-def _as_object(taint: Taint) -> Object:
+def as_object(taint: Taint) -> Object:
+    """Return a taint as a Node has it."""
     taint_object: Object = {"key": taint.key, "effect": taint.effect}
     if taint.value:
         taint_object["value"] = taint.value
@@ -63,6 +69,11 @@ def _as_object(taint: Taint) -> Object:
 
 def _taints_of(node: Object) -> list[Object]:
     return list((node.get("spec") or {}).get("taints") or ())
+
+
+def taints_on(node: Object) -> tuple[Taint, ...]:
+    """Return the taints of a Node object."""
+    return tuple(Taint(taint["key"], taint["effect"], taint.get("value", "")) for taint in _taints_of(node))
 
 
 def workloads_change(cluster: Cluster, host_taints: tuple[Taint, ...]) -> NodeChange:
@@ -80,7 +91,7 @@ def workloads_change(cluster: Cluster, host_taints: tuple[Taint, ...]) -> NodeCh
 
 def is_untainted(change: NodeChange, *, was_untainted: bool) -> bool:
     """Return whether an operator has removed the control-plane taint, and not set it again, after this change."""
-    sets_taint = any(is_role_taint(_as_object(taint)) for taint in change.taints)
+    sets_taint = any(is_role_taint(as_object(taint)) for taint in change.taints)
     if sets_taint:
         return False
     return was_untainted or _is_named_in(ROLE_KEY, "NoSchedule", change.untaint)
@@ -123,9 +134,9 @@ def node_patch(
 
     taints = _taints_of(current)
     if registering:
-        host_taints = [_as_object(taint) for taint in node.taints]
+        host_taints = [as_object(taint) for taint in node.taints]
         if keep_workloads_off:
-            taints = merge_taints(taints, [_as_object(_ROLE_TAINT)])
+            taints = merge_taints(taints, [as_object(_ROLE_TAINT)])
         elif node.role == CONTROL_PLANE and cluster.control_plane_workloads:
             # Let workloads run here: remove the control-plane taint, unless the host's own taints include it.
             taints = [taint for taint in taints if not is_role_taint(taint) or taint in host_taints]

@@ -372,7 +372,6 @@ async def test_settings_are_checked_for_the_new_version_and_go_first_if_the_upgr
         ({"kubeProxy": {"mode": "none"}}, "service"),
         ({"profile": "cis"}, "service"),
         ({"etcdSnapshots": {"retention": 1}}, "data"),
-        ({"hosts": [{"name": "w-1", "role": "worker", "taints": [{"key": "a", "effect": "NoExecute"}]}]}, "service"),
     ],
 )
 async def test_the_coordinator_starts_no_plan_until_its_losses_are_confirmed(
