@@ -1,19 +1,24 @@
 """Wait until the volumes of evicted pods are detached, before their node reboots or is deleted."""
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from kubefort.errors import KubefortError
 from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
+from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes import out_of_service, volumes
 from kubefort_coordinator.core.clients.kubernetes.scheduling import admits
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.util.fan_out import fan_out
 
 REUSE_FACTOR = 4
 """A list of VolumeAttachments is used again for this multiple of the time that it took."""
+AT_ONCE = 8
+"""How many nodes a plan checks at the same time."""
 
 
 @dataclass
@@ -42,8 +47,7 @@ async def await_volumes(coordinator: Coordinator, name: str, settings: DrainSett
     waited_s = coordinator.timers.elapsed("detach", name, active=bool(attached))
     if not attached:
         return None
-    noun = "volumes" if len(attached) > 1 else "volume"
-    wait = f"{noun} {format_names(attached)} to be detached from {name}"
+    wait = f"{_name_volumes(attached)} to be detached from {name}"
     if waited_s < settings.timeout_s:
         return wait
     if settings.on_timeout != "stop":
@@ -58,8 +62,57 @@ async def await_volumes(coordinator: Coordinator, name: str, settings: DrainSett
     )
 
 
-async def _volumes_to_detach(coordinator: Coordinator, name: str) -> list[str]:
-    """Return the volumes that are still attached to a node or mounted on it, although no pod there needs them."""
+async def plan_warnings(
+    coordinator: Coordinator, hosts: Sequence[str], settings: DrainSettings, total_s: float
+) -> list[str]:
+    """Name the volumes that `await_volumes` would wait for before any pod is evicted. Takes at most `total_s`.
+
+    A drain waits for those too: it cannot tell them from the ones that an earlier attempt has left attached.
+    """
+    if not hosts:
+        return []
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + total_s
+    try:
+        volumes_by_node = await within(total_s, volumes.attached(coordinator.kubernetes()))
+    except KubefortError, TimeoutError:
+        return ["not checked, because the VolumeAttachments cannot be read: whether one will hold a drain"]
+
+    async def find_orphans(name: str) -> list[str]:
+        return await _volumes_to_detach(coordinator, name, volumes_by_node)
+
+    with_volumes = [name for name in hosts if name in volumes_by_node]
+    answers = await fan_out(with_volumes, find_orphans, timeout=None, at_once=AT_ONCE, total=deadline - clock())
+    lines = []
+    if unchecked := [*answers.failures, *answers.not_asked]:
+        lines.append(f"not checked, because there was no answer in time: the volumes of {format_names(unchecked)}")
+    for name, orphans in answers.results.items():
+        if orphans:
+            lines.append(_orphan_warning(name, orphans, settings))
+    return lines
+
+
+def _orphan_warning(name: str, orphans: Sequence[str], settings: DrainSettings) -> str:
+    outcome = "will stop after" if settings.on_timeout == "stop" else "will wait"
+    return (
+        f"no pod on {name} uses the attached {_name_volumes(orphans)}, so the drain of {name} {outcome} "
+        f"{settings.timeout_s:.0f} s, unless that changes; run `kubectl get volumeattachments`, and repair the storage "
+        "driver or delete the orphaned VolumeAttachment"
+    )
+
+
+def _name_volumes(names: Sequence[str]) -> str:
+    noun = "volumes" if len(names) > 1 else "volume"
+    return f"{noun} {format_names(names)}"
+
+
+async def _volumes_to_detach(
+    coordinator: Coordinator, name: str, volumes_by_node: dict[str, set[str]] | None = None
+) -> list[str]:
+    """Return the volumes that are still attached to a node or mounted on it, although no pod there needs them.
+
+    `volumes_by_node` are the attached volumes, or None to read them.
+    """
     kubernetes = coordinator.kubernetes()
     node = await kubernetes.get("Node", name)
     if node is None or out_of_service.is_silent(node):
@@ -68,7 +121,8 @@ async def _volumes_to_detach(coordinator: Coordinator, name: str) -> list[str]:
     remaining_pods = [pod for pod in pods if (pod.get("status") or {}).get("phase") not in ("Succeeded", "Failed")]
 
     if await _can_run_driver_elsewhere(coordinator, name):
-        volumes_by_node = await _attached_volumes_by_node(coordinator)
+        if volumes_by_node is None:
+            volumes_by_node = await _attached_volumes_by_node(coordinator)
         if attached := volumes_by_node.get(name):
             unneeded = attached - await volumes.bound_to(kubernetes, remaining_pods)
             if unneeded:

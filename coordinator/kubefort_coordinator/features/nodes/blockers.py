@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from kubefort_coordinator.core import hooks, rollout
 from kubefort_coordinator.core.checks import pods_gate
 from kubefort_coordinator.core.clients.kubernetes import drain, owners
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Paused
-from kubefort_coordinator.core.phases import writes
+from kubefort_coordinator.core.phases import detach, writes
 from kubefort_coordinator.core.phases.cordon import is_only_node
 from kubefort_coordinator.core.rules import drain as rules
 from kubefort_coordinator.core.rules import forecast, reader
@@ -39,10 +39,14 @@ MAX_DOWNTIME = 200
 
 
 class _RefusedPods(NamedTuple):
-    """Pods for which a dry run has failed, and the API server's message."""
+    """Pods for which a dry run has failed, and the API server's message.
+
+    `may_pass` is True for a refusal that may end without an operator.
+    """
 
     pods: list[Object]
     reason: str
+    may_pass: bool = False
 
 
 class _EvictionDryRun(NamedTuple):
@@ -140,10 +144,13 @@ async def find(coordinator: Coordinator, step: hooks.PlannedDrain, total_s: floa
     if not settings.ignore_admission_errors:
         # DaemonSet pods are not evicted, but in a rollout they end with the reboot or are replaced by the upgrade.
         pods_to_recreate = _not_ignored(pods if step.maintenance else evictable, settings)
-    verdicts, evictions, refused_cordons = await asyncio.gather(
+    # Only a reboot and a removal wait for the volumes.
+    detaching_hosts = step.hosts if step.ends_pods else ()
+    verdicts, evictions, refused_cordons, orphaned_volumes = await asyncio.gather(
         admission.check(api, admission.replaceable(pods_to_recreate), deadline - clock()),
         _try_evictions(api, evictable if will_drain else [], deadline - clock()),
         _skipped_cordons(coordinator, step),
+        detach.plan_warnings(coordinator, detaching_hosts, settings, deadline - clock()),
     )
 
     predictions: list[str | Loss] = []
@@ -157,6 +164,7 @@ async def find(coordinator: Coordinator, step: hooks.PlannedDrain, total_s: floa
     lines += first_lines(list(_irreplaceable_lines(verdicts)), SHOWN)
     lines += first_lines(list(_refusal_lines(pods_that_end, settings, is_drained=will_drain)), SHOWN)
     lines += first_lines([_refused_eviction_line(refused, settings) for refused in evictions.refused], SHOWN)
+    lines += first_lines(orphaned_volumes, SHOWN)
     if _asks_about_data(settings):
         lines += [Loss("emptydir", line) for line in first_lines(list(_scratch_data_lines(pods_that_end)), SHOWN)]
     lines += predictions
@@ -206,13 +214,17 @@ def _not_ignored(pods: Iterable[Object], settings: DrainSettings) -> list[Object
 
 def _irreplaceable_lines(verdicts: admission.Verdicts) -> Iterator[str]:
     refusals = [_RefusedPods(workload.pods, workload.refusal.message) for workload in verdicts.refused]
-    for pods, reason in _merge_by_reason(refusals):
-        yield f"{_drain_of(pods)} will stop: {_name_pods(pods)} cannot be recreated ({reason})"
+    for refused in _merge_by_reason(refusals):
+        yield f"{_drain_of(refused.pods)} will stop: {_name_pods(refused.pods)} cannot be recreated ({refused.reason})"
 
 
 def _refused_eviction_line(refused: _RefusedPods, settings: DrainSettings) -> str:
     pods = refused.pods
-    outcome = f"{forecast.AT_TIMEOUT[settings.on_timeout]} after {settings.timeout_s:.0f} s, unless that changes"
+    at_timeout = forecast.AT_TIMEOUT[settings.on_timeout]
+    if refused.may_pass:
+        outcome = f"may wait up to {settings.timeout_s:.0f} s, and {at_timeout.replace('will', 'may')} then"
+    else:
+        outcome = f"{at_timeout} after {settings.timeout_s:.0f} s, unless that changes"
     return f"{_name_pods(pods)} cannot be evicted now ({refused.reason}), so {_drain_of(pods)} {outcome}"
 
 
@@ -346,11 +358,14 @@ async def _try_evictions(api: KubernetesClient, pods: Iterable[Object], total_s:
     """Evict one pod of each group of similar pods as a dry run, for at most `total_s` seconds."""
     groups = admission.grouped(pods, _eviction_traits)
 
-    async def try_first_pod(name: str) -> str | None:
+    async def try_first_pod(name: str) -> ApiRefusal | None:
         return await _try_eviction(api, groups[name][0])
 
     answers = await fan_out(in_turns(groups, str), try_first_pod, timeout=None, at_once=drain.AT_ONCE, total=total_s)
-    refused = [_RefusedPods(groups[name], reason) for name, reason in answers.results.items() if reason]
+    refused = []
+    for name, refusal in answers.results.items():
+        if refusal is not None:
+            refused.append(_RefusedPods(groups[name], refusal.message, may_pass=_may_be_migration(refusal)))
     unanswered: list[Object] = []
     for name in (*answers.failures, *answers.not_asked):
         unanswered += groups[name]
@@ -363,7 +378,7 @@ def _eviction_traits(pod: Object) -> Hashable:
     return admission.workload(pod), frozenset(labels.items()), pod_ready(pod)
 
 
-async def _try_eviction(api: KubernetesClient, pod: Object) -> str | None:
+async def _try_eviction(api: KubernetesClient, pod: Object) -> ApiRefusal | None:
     """Return why the API server would refuse to evict a pod, or None."""
     eviction = {
         "apiVersion": "policy/v1",
@@ -375,15 +390,28 @@ async def _try_eviction(api: KubernetesClient, pod: Object) -> str | None:
     refusal = await api.dry_run(eviction)
     if refusal is None or await admission.is_inconclusive(api, refusal):
         return None
-    return refusal.message
+    return refusal
+
+
+def _may_be_migration(refusal: ApiRefusal) -> bool:
+    """Return whether a webhook may have denied an eviction to move the pod itself, as KubeVirt and Strimzi do.
+
+    Such a webhook chooses its own code. The other refusals can be told by their form: a budget names itself as the
+    cause, a webhook that is down gives an InternalError, and a policy gives Invalid by default.
+    """
+    causes = refusal.details.get("causes") or ()
+    if any(cause.get("reason") == "DisruptionBudget" for cause in causes):
+        return False
+    return refusal.reason not in ("InternalError", "Invalid")
 
 
 def _merge_by_reason(refusals: Iterable[_RefusedPods]) -> list[_RefusedPods]:
     """Merge the groups of pods that were refused in the same words, so that one webhook takes one line."""
-    pods_by_reason: dict[str, list[Object]] = {}
-    for pods, reason in refusals:
-        pods_by_reason.setdefault(reason, []).extend(pods)
-    return [_RefusedPods(pods, reason) for reason, pods in pods_by_reason.items()]
+    by_reason: dict[str, _RefusedPods] = {}
+    for refused in refusals:
+        merged = by_reason.setdefault(refused.reason, refused._replace(pods=[]))
+        merged.pods.extend(refused.pods)
+    return list(by_reason.values())
 
 
 def _name_pods(pods: Sequence[Object]) -> str:

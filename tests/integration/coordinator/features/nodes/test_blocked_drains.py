@@ -20,6 +20,7 @@ from kubefort.model.operations.operation import (
 )
 from kubefort.model.operations.reboot import RebootArguments
 from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.clients.kubernetes import volumes
 from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT
 from kubefort_coordinator.features.nodes import blockers
@@ -218,3 +219,42 @@ async def test_doctor_names_what_refuses_pods(running: Running, refusal: ApiRefu
         found = diagnose(await client.checked_overview(thorough=True))
     (problem,) = (each for each in found if each.reason == "PodNotReplaceable")
     assert (problem.severity, problem.detail) == (severity, refusal.message)
+
+
+@pytest.mark.parametrize(
+    ("refusal", "may_wait"),
+    [
+        (ApiRefusal(429, "", "the webhook migrates the pod", {}), True),
+        (ApiRefusal(500, "", "the webhook restarts the pod itself", {}), True),
+        (ApiRefusal(429, "TooManyRequests", "a budget", {"causes": [{"reason": "DisruptionBudget"}]}), False),
+        (ApiRefusal(422, "Invalid", "a policy", {}), False),
+        (DEAD, False),
+    ],
+)
+async def test_a_drain_may_only_wait_for_a_webhook_that_denies_an_eviction(
+    running: Running, monkeypatch: pytest.MonkeyPatch, refusal: ApiRefusal, *, may_wait: bool
+) -> None:
+    async def dry_run(api: object, wanted: dict[str, Any], user: str = "") -> ApiRefusal | None:
+        return refusal if wanted["kind"] == "Eviction" else None
+
+    monkeypatch.setattr(type(running.fakes.kubernetes), "dry_run", dry_run)
+    running.fakes.kubernetes.pods.append(pod("vm", "w-1"))
+    plan = await running.start("drain", NodeArguments("w-1"), dry_run=True)
+    (warning,) = [line for line in plan.warnings if "default/vm" in line]
+    assert ("may wait" in warning, "will stop" in warning) == (may_wait, not may_wait)
+
+
+@pytest.mark.parametrize("kind", requests(AT_ONCE))
+async def test_a_plan_names_the_orphaned_attachment_that_it_would_wait_for(
+    running: Running, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    async def bound_to(api: object, pods: object) -> set[str]:
+        return {"pv-used"}
+
+    monkeypatch.setattr(volumes, "bound_to", bound_to)
+    for name in ("pv-orphan", "pv-used"):
+        spec = {"nodeName": "w-1", "source": {"persistentVolumeName": name}}
+        running.fakes.kubernetes.listed.append({"kind": "VolumeAttachment", "spec": spec})
+    plan = await running.start(kind, requests(DrainSettings())[kind], dry_run=True)
+    text = "\n".join(plan.warnings)
+    assert ("pv-orphan" in text, "pv-used" in text) == (kind in ("reboot", "reset"), False)
