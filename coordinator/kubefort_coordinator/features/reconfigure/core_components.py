@@ -9,6 +9,7 @@ from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.clients.kubernetes.helm_release import release_of
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disruption_budget
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import with_fields
@@ -50,7 +51,7 @@ def deletions(coordinator: Coordinator, fields: Mapping[str, object]) -> list[wr
     """Return the writes that delete the objects of the core components that `fields` turn off.
 
     The Corefile and the kube-dns Service stay, because a replacement may use them. So does an object that an add-on
-    has taken over.
+    or a Helm release has taken over.
     """
     components = turned_off(coordinator.records.require_cluster().cluster, fields)
     unused = []
@@ -76,4 +77,7 @@ def deletions(coordinator: Coordinator, fields: Mapping[str, object]) -> list[wr
 
 
 async def _delete(ref: ObjectRef, api: KubernetesClient) -> None:
+    live = await api.get(ref.kind, ref.name, ref.namespace, ref.api_version)
+    if live is not None and release_of(live) is not None:
+        return
     await api.delete(ref.kind, ref.name, ref.namespace, ref.api_version)

@@ -10,6 +10,7 @@ import msgspec
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import upgrades
 from kubefort.kubeadm.kubelet import for_host
+from kubefort.model.document import Object
 from kubefort.model.hosts.spec import minor_of
 from kubefort.model.operations.operation import Loss, UpgradeArguments
 from kubefort.model.releases import outdated
@@ -37,7 +38,7 @@ from kubefort_coordinator.core.engine.operation import (
 )
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations.bootstrap import NEEDED
-from kubefort_coordinator.core.operations.upgrade import rollback
+from kubefort_coordinator.core.operations.upgrade import helm_owners, rollback
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import (
     COMPLETION_TIMER,
     ApplyUpgradeRBAC,
@@ -131,16 +132,26 @@ def _hosts_to_change(arguments: UpgradeArguments, coordinator: Coordinator) -> t
 
 def _planned_writes(arguments: UpgradeArguments, coordinator: Coordinator) -> list[writes.Write]:
     """Return what an upgrade or a rollback writes to the API, apart from cordons."""
-    version = arguments.version
     planned: list[writes.Write] = []
-    # A rollback changes the cluster's objects only if the upgrade has got as far as updating them.
-    changes_objects = not arguments.rollback or rollback.require_upgrade(coordinator).adopted
-    if changes_objects:
-        settings = msgspec.structs.replace(coordinator.records.require_cluster().cluster, kubernetes_version=version)
+    if settings := _settings_of_objects(arguments, coordinator):
         planned += objects.all_writes(coordinator, settings)
     for name in _hosts_to_change(arguments, coordinator):
-        planned.append(objects.node_labels(coordinator, name, version))
+        planned.append(objects.node_labels(coordinator, name, arguments.version))
     return planned
+
+
+def _planned_core_components(arguments: UpgradeArguments, coordinator: Coordinator) -> list[Object]:
+    """Return the objects of kube-proxy and CoreDNS that an upgrade or a rollback installs."""
+    settings = _settings_of_objects(arguments, coordinator)
+    return objects.core_components(coordinator, settings) if settings else []
+
+
+def _settings_of_objects(arguments: UpgradeArguments, coordinator: Coordinator) -> Cluster | None:
+    """Return the settings from which the operation builds the cluster's objects, or None if it changes none."""
+    # A rollback changes the cluster's objects only if the upgrade has got as far as updating them.
+    if arguments.rollback and not rollback.require_upgrade(coordinator).adopted:
+        return None
+    return msgspec.structs.replace(coordinator.records.require_cluster().cluster, kubernetes_version=arguments.version)
 
 
 def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeRecord:
@@ -427,12 +438,13 @@ async def live_warnings(arguments: UpgradeArguments, coordinator: Coordinator) -
 
     resolved = rollout.resolve(arguments, coordinator)
     drain = _planned_drain(resolved, coordinator)
-    incompatibilities, refused_writes, drain_blockers = await asyncio.gather(
+    incompatibilities, refused_writes, helm_releases, drain_blockers = await asyncio.gather(
         check_compatibility(coordinator, arguments.version),
         writes.plan_warnings(coordinator, _planned_writes(resolved, coordinator), is_repair=arguments.rollback),
+        helm_owners.warnings(coordinator.kubernetes(), _planned_core_components(resolved, coordinator)),
         feature.blockers(coordinator, drain),
     )
-    return (*losses_or_preflight, *incompatibilities, *refused_writes, *drain_blockers)
+    return (*losses_or_preflight, *incompatibilities, *refused_writes, *helm_releases, *drain_blockers)
 
 
 def _planned_drain(arguments: UpgradeArguments, coordinator: Coordinator) -> hooks.PlannedDrain:

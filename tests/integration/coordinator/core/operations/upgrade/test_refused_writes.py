@@ -291,3 +291,23 @@ async def test_no_answer_is_unchecked_and_stops_nothing(
     (warning,) = await writes.cordon_warnings(running.world.coordinator, hooks.PlannedDrain(hosts, DrainSettings()))
     assert "will stop" not in warning
     assert await writes.TryWrites(drained=lambda: hosts).run(running.world.coordinator) != DONE
+
+
+async def test_a_plan_names_the_helm_release_of_coredns_and_its_advice_keeps_it(
+    running: Running, api: AdmittingKubernetes
+) -> None:
+    async def about_helm() -> list[str]:
+        plan = await running.start("upgrade", UPGRADE, dry_run=True)
+        return [warning for warning in plan.warnings if "Helm" in warning]
+
+    assert await about_helm() == []
+    release = {"meta.helm.sh/release-name": "dns", "meta.helm.sh/release-namespace": "platform"}
+    await api.real.patch("Deployment", "coredns", {"metadata": {"annotations": release}}, "kube-system", "apps/v1")
+    (warning,) = await about_helm()
+    assert "platform/dns" in warning
+    assert "dns: none" in warning
+
+    started = await running.start("configure", ConfigureArguments(fields={"dns": "none"}, gate=QUICK_GATE))
+    assert (await running.end(started.id)).status == "succeeded"
+    assert await api.real.get(*DNS, "apps/v1") is not None
+    assert await about_helm() == []
