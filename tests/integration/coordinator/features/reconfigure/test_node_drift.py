@@ -165,7 +165,7 @@ async def test_nodes_that_cannot_be_read_block_nothing(
         monkeypatch.setattr(node_drift, "TIMEOUT_S", 0.01)
     planned = await plan(cluster)
     assert (planned.operations, [line.startswith("not checked") for line in planned.warnings]) == ((), [True])
-    await apply(cluster, certSans=["api.example.org"])
+    await apply(cluster, etcdSnapshots={"retention": 50})
 
 
 @pytest.mark.parametrize("cause", ["drift", "own taint", "taint of the pool"])
