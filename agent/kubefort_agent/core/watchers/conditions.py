@@ -1,4 +1,4 @@
-"""Periodic health checks of the host's components: frequent while one is unhealthy, otherwise every ten seconds."""
+"""Periodic health checks of the host's components: frequent while one is unhealthy or new, else every ten seconds."""
 
 import asyncio
 import contextlib
@@ -13,11 +13,14 @@ from kubefort.system.retry import backoff
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.converge import Outcome
 from kubefort_agent.core.watchers.probes import ComponentProber
+from kubefort_agent.core.watchers.process_identity import ProcessIdentities
 from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.system.loop_thread import SharedEvent
 
 HEALTHY_INTERVAL_S = 10.0
+NEW_PROCESS_INTERVAL_S = 1.0
+"""A rollout waits for a new process to stay healthy for a few seconds, so it must learn of an exit sooner."""
 WAIT_S = 20.0
 """The longest that a reconcile pass waits for the probes: those under way and the new ones may both time out."""
 
@@ -51,6 +54,7 @@ class ConditionWatcher(HostWatcher):
         super().__init__(scope)
         self._prober = ComponentProber(self._host.root, grace=self._report.grace)
         self._termination_logs = TerminationLogs(self._host.root)
+        self._identities = ProcessIdentities(self._host.root)
         self._probes_of = scope.probes
         self._target = _ProbeTarget(spec=None, probes=())
         self._reported_target: _ProbeTarget | None = None
@@ -91,7 +95,7 @@ class ConditionWatcher(HostWatcher):
     async def check(self) -> None:
         """Probe the components. Discard the results if a pass has set a new target meanwhile."""
         target = self._target
-        conditions = await self._prober.check(target.probes)
+        conditions = self._identities.add(await self._prober.check(target.probes))
         if target.spec is not None and target is self._target:
             conditions = await self._termination_logs.add(target.spec, conditions)
         with self._lock:
@@ -99,8 +103,12 @@ class ConditionWatcher(HostWatcher):
                 self._report.conditions(conditions)
                 self._reported_target = target
         self._probed.set()
-        all_healthy = all(condition.ok for condition in conditions)
-        self.interval_s = HEALTHY_INTERVAL_S if all_healthy else next(self._unhealthy_intervals)
+        if not all(condition.ok for condition in conditions):
+            self.interval_s = next(self._unhealthy_intervals)
+        elif self._identities.has_new_process():
+            self.interval_s = NEW_PROCESS_INTERVAL_S
+        else:
+            self.interval_s = HEALTHY_INTERVAL_S
 
     def forget(self) -> None:
         """Report the components as unknown, except those that have failed."""

@@ -40,6 +40,7 @@ class TerminationLogs:
         self._next_read_at: dict[str, float] = {}
         self._logs: dict[str, tuple[str, ...]] = {}
         self._restarts: dict[str, int] = {}
+        self._exited_in_generation: dict[str, int] = {}
         self._etcd_data_version = ""
 
     async def add(self, spec: NodeSpec, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
@@ -59,11 +60,15 @@ class TerminationLogs:
         now = time.monotonic()
         has_exited = condition.failed and name in ALL and not self._has_long_running_process(name)
         if not has_exited:
+            if self._may_exit_again(spec, condition):
+                return condition
+            self._exited_in_generation.pop(name, None)
             self._next_read_at.pop(name, None)
             self._logs.pop(name, None)
             self._restarts.pop(name, None)
             return condition
 
+        self._exited_in_generation[name] = spec.generation
         read_at = self._next_read_at.setdefault(name, now + self._first_read_after_s)
         if now >= read_at:
             self._next_read_at[name] = now + RETRY_INTERVAL_S
@@ -75,6 +80,14 @@ class TerminationLogs:
             restarts=self._restarts.get(name),
             data_version=self._etcd_data_version if has_etcd_log else "",
         )
+
+    def _may_exit_again(self, spec: NodeSpec, condition: Condition) -> bool:
+        """Return whether a component that has exited with this spec is healthy, but with a process that is still new.
+
+        If such a moment restarted the delay of the first read, the log of a fast crash loop would never be read.
+        """
+        has_exited_before = self._exited_in_generation.get(condition.name) == spec.generation
+        return has_exited_before and bool(condition.process) and not self._has_long_running_process(condition.name)
 
     async def _refresh(self, spec: NodeSpec, name: str) -> None:
         """Read a component's log and restart count again. Errors are ignored, because this must not delay repairs."""

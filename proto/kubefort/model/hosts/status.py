@@ -84,6 +84,7 @@ class Condition(AgentReport, frozen=True):
         restarts: If it is unhealthy and has not run for long, how often it has been restarted. Only an increase has a
             meaning, because the count does not start at a known time.
         data_version: If etcd has exited, the cluster version in its data, such as "3.5.0". Empty if that is unknown.
+        process: If it is `ok`, a text that changes whenever its process is replaced. Empty if that is unknown.
     """
 
     name: Word
@@ -94,6 +95,7 @@ class Condition(AgentReport, frozen=True):
     restarts: int | None = None
     unknown: bool = False
     data_version: Short = ""
+    process: Short = ""
 
     @property
     def failed(self) -> bool:

@@ -4,6 +4,7 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from kubefort.model.hosts.spec import Node, NodeSpec
@@ -12,6 +13,7 @@ from kubefort.model.settings.cluster import Cluster, ComponentSettings, RunMode
 from kubefort_agent.core.reconcile.report import REPORT_INTERVAL_S, SLOW_S, StatusReporter
 from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.system import Host
+from msgspec.structs import replace
 
 from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.processes import process
@@ -123,3 +125,19 @@ def test_each_new_cause_emits_one_event(monkeypatch: pytest.MonkeyPatch) -> None
         ("ComponentExited", "etcd exited: who knows 17"),
     ]
     assert report.events[0].diff == ("before", empty)
+
+
+@pytest.mark.parametrize(("generation", "has_log"), [(1, True), (2, False)])
+async def test_healthy_moment_of_a_crash_loop_does_not_delay_its_log(
+    host: Host, place: Place, monkeypatch: pytest.MonkeyPatch, generation: int, has_log: bool
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("kubefort_agent.core.watchers.termination_log.time", clock)
+    place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F it ended\n")
+    logs = TerminationLogs(host.root, first_read_after_s=5.0)
+    await logs.add(spec(), (DEAD,))
+    later = replace(spec(), generation=generation)
+    await logs.add(later, (Condition("etcd", True, process="7@1"),))
+    clock.monotonic = lambda: 6.0
+    (condition,) = await logs.add(later, (DEAD,))
+    assert bool(condition.log) == has_log

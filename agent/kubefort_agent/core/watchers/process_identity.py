@@ -1,0 +1,69 @@
+"""Identify the process of each healthy component, because one that keeps exiting can pass a probe in between."""
+
+import contextlib
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+from kubefort.kubeadm.names import BALANCERS
+from kubefort.model.hosts.status import Condition
+
+from kubefort_agent.core.watchers.termination_log import ALIVE_S
+from kubefort_agent.system import processes
+
+_START_TIME_FIELD = 19
+"""The position of `starttime` in /proc/PID/stat, counted from the field after the name. See proc_pid_stat(5)."""
+
+
+class _KnownProcess(NamedTuple):
+    """A process, its start in clock ticks since the boot, and when it was found in monotonic seconds."""
+
+    pid: int
+    start_ticks: str
+    found_at: float
+
+
+class ProcessIdentities:
+    """Remembers the process of each component, and searches for another only when that one is gone."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._root = root
+        self._known: dict[str, _KnownProcess] = {}
+
+    def add(self, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
+        """Return the conditions with `process` set for each healthy component whose process can be found."""
+        identified = []
+        for condition in conditions:
+            process = self._process_of(condition.name) if condition.ok else None
+            identity = f"{process.pid}@{process.start_ticks}" if process else ""
+            identified.append(msgspec.structs.replace(condition, process=identity))
+        return tuple(identified)
+
+    def has_new_process(self) -> bool:
+        """Return whether a process was found so recently that it may be in a crash loop."""
+        now = time.monotonic()
+        return any(now - process.found_at < ALIVE_S for process in self._known.values())
+
+    def _process_of(self, name: str) -> _KnownProcess | None:
+        known = self._known.get(name)
+        if known is not None and self._start_ticks(known.pid) == known.start_ticks:
+            return known
+        self._known.pop(name, None)
+        with contextlib.suppress(OSError):
+            pids = processes.masters(name, "", self._root) if name in BALANCERS else processes.named(name, self._root)
+            for pid in pids:
+                if start_ticks := self._start_ticks(pid):
+                    self._known[name] = _KnownProcess(pid, start_ticks, time.monotonic())
+                    break
+        return self._known.get(name)
+
+    def _start_ticks(self, pid: int) -> str | None:
+        """Return when a process started, which tells it from a later one with its PID, or None if it is gone."""
+        try:
+            stat = (self._root / f"proc/{pid}/stat").read_text(errors="replace")
+        except OSError:
+            return None
+        fields = stat.rpartition(")")[2].split()
+        return fields[_START_TIME_FIELD] if len(fields) > _START_TIME_FIELD else None
