@@ -46,6 +46,14 @@ def no_own_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def healthy_at_once() -> Iterator[None]:
+    """Do not wait for simulated components to stay healthy in real time. tests/explore has the real wait."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kubefort_coordinator.core.checks.startup.STABLE_S", 0.0)
+        yield
+
+
 def pytest_configure(config: pytest.Config) -> None:
     proxy.hide()
     # pytest captures stderr during tests, but not this duplicate.

@@ -37,6 +37,15 @@ ETCD, API_SERVER, KUBELET = COMPONENTS = "etcd", "kube-apiserver", "kubelet"
 """The simulated components, in start order."""
 BAD_VALUE = "never"
 """A component exits if one of its extra flags has this value."""
+TOO_MUCH = "900Gi"
+"""A kubelet that reserves this much memory is healthy for a moment after each start, and then exits."""
+KUBELET_ERROR = "Failed to start ContainerManager: invalid Node Allocatable configuration"
+BAD_POLICY = "kind: Nonsense"
+"""An API server exits if its audit policy has this content."""
+BAD_CNI = "no-such-ipam"
+"""No new pod starts on a host that has a file with this content."""
+BAD_UNIT = "ExecStartPre=/missing"
+"""If a host boots with a file with this content, containerd does not start until the file is gone."""
 REPORT_S, RECONNECT_S, SILENCE_S, RESTART_S, BOOT_S = 10.0, 5.0, 15.0, 2.0, 20.0
 YEAR_S = 365 * 86400.0
 
@@ -66,6 +75,8 @@ class Host:
         bad_flags: Component → the extra flags with which it exits.
         heard: When the kubelet last reached an API server, as long as it does not now.
         reboot_required: Why it needs a reboot. The next boot clears this.
+        has_bad_unit: It has booted with BAD_UNIT.
+        starts: Component → how often it has started.
     """
 
     name: str
@@ -92,6 +103,16 @@ class Host:
     is_registered: bool = False
     heard: float | None = None
     reboot_required: tuple[str, ...] = ()
+    has_bad_unit: bool = False
+    starts: dict[str, int] = field(default_factory=dict)
+
+    def has_file_with(self, content: str) -> bool:
+        files = self.applied.cluster.files if self.applied else ()
+        return any(content in (file.content or "") for file in files)
+
+    @property
+    def reserves_too_much(self) -> bool:
+        return self.applied is not None and self.applied.cluster.kubelet.get("systemReserved") == {"memory": TOO_MUCH}
 
     @property
     def peer_url(self) -> str:
@@ -112,7 +133,8 @@ class Host:
 
     def kubelet(self, now: float) -> Kubelet:
         version = self.running[KUBELET].release if KUBELET in self.running else ""
-        return Kubelet(version, self.boot_id, self.address, None if self.heard is None else now - self.heard)
+        silent_s = None if self.heard is None else now - self.heard
+        return Kubelet(version, self.boot_id, self.address, silent_s, starts_pods=not self.has_file_with(BAD_CNI))
 
     def stop(self, component: str) -> None:
         if self.running.pop(component, None) and component == ETCD and self.member:
@@ -254,7 +276,9 @@ class Agent:
         return check.token if check and (check.snapshot or (member and not member.corrupt)) else ""
 
     def conditions(self) -> tuple[Condition, ...]:
-        host, found = self._host, [Condition("containerd", True)]
+        host, found = self._host, [Condition("containerd", True, process=self._host.boot_id)]
+        if host.has_bad_unit:
+            found = [Condition("containerd", False, "not running", log=("/missing: No such file or directory",))]
         for name in host.installed:
             if name in host.logs:  # a supervisor restarts it every few seconds
                 member = host.member if name == ETCD else None
@@ -265,7 +289,8 @@ class Agent:
                 found.append(Condition(name, False, "starting"))
             else:
                 ok = name == KUBELET or (host.member is not None and host.member.serves)
-                found.append(Condition(name, ok, "" if ok else "etcd has no leader"))
+                process = f"{name}-{host.starts.get(name, 0)}" if ok else ""
+                found.append(Condition(name, ok, "" if ok else "etcd has no leader", process=process))
         return tuple(found)
 
     def _vip_status(self) -> dict[str, object]:
@@ -296,6 +321,15 @@ class Agent:
             if host.spec and not self._is_paused and not _same(host.spec, host.applied):
                 await self._apply(host.spec)
                 continue
+            if KUBELET in host.running and host.reserves_too_much:
+                self.report()
+                await asyncio.sleep(1.0)
+                host.stop(KUBELET)
+                host.logs[KUBELET] = KUBELET_ERROR
+                self._simulation.changed()
+                await asyncio.sleep(1.0)
+                self._start()
+                continue
             if host.logs:
                 self._start()
             self.report(always=True)
@@ -321,6 +355,7 @@ class Agent:
             download(self._process, copy, paths.COORDINATOR / "snapshots" / name, copy)
         apply_replica(self._process, spec)
         host.installed, host.applied = wanted, spec
+        host.has_bad_unit &= host.has_file_with(BAD_UNIT)
         if spec.etcd is not None and spec.etcd.token != host.token:
             self._replace_etcd_data(spec)
         if spec.stage == "absent":
@@ -400,6 +435,7 @@ class Agent:
                 continue
             host.logs.pop(name, None)
             host.running[name], before[name] = process, "started"
+            host.starts[name] = host.starts.get(name, 0) + 1
             host.is_registered &= name != KUBELET
         if before != host.logs:
             self._loop.active_at = self._loop.now
@@ -414,6 +450,10 @@ class Agent:
             return f'Error: invalid argument "{BAD_VALUE}" for "--event-ttl" flag'
         if host.bad_flags.get(name, {}).items() & host.applied.running.cluster.component(name).extra_args.items():
             return f"{name}: cannot start with these flags"
+        if host.has_bad_unit:
+            return f"{name}: cannot connect to containerd"
+        if name == API_SERVER and host.has_file_with(BAD_POLICY):
+            return "loading audit policy file: failed decoding"
         if name != ETCD:
             return ""
         assert host.applied.etcd is not None

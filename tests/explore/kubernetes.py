@@ -37,6 +37,7 @@ class Kubelet:
     boot_id: str
     address: str
     silent_s: float | None
+    starts_pods: bool = True
 
 
 class Api:
@@ -173,6 +174,10 @@ class Api:
                 "message": "no node is free",
             }
             self.put("pods", {**pod, "status": {"phase": "Pending", "conditions": [refusal]}})
+        elif silent_s is None and not self.kubelets[node].starts_pods and not pod.get("status", {}).get("podIPs"):
+            waiting = {"reason": "CreatePodSandboxError", "message": "failed to find plugin"}
+            status = {"phase": "Pending", "containerStatuses": [{"name": "main", "state": {"waiting": waiting}}]}
+            self.put("pods", {**pod, "spec": {**pod["spec"], "nodeName": node}, "status": status})
         elif silent_s is None:
             address = f"10.244.0.{zlib.crc32(metadata['name'].encode()) % 250 + 2}"
             status = {

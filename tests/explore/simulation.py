@@ -44,6 +44,7 @@ from kubefort.system.etcdutl import DatabaseSummary
 from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT
 from kubefort.v1 import fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub
+from kubefort_coordinator.core.checks.startup import STABLE_S
 from kubefort_coordinator.core.clients.kubernetes import http
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
@@ -55,7 +56,7 @@ from kubefort_coordinator.main import setup
 
 from tests.explore import rpc
 from tests.explore.etcd import Data, Member, Raft
-from tests.explore.host import API_SERVER, ETCD, KUBELET, Agent, Host
+from tests.explore.host import API_SERVER, BAD_UNIT, ETCD, KUBELET, Agent, Host
 from tests.explore.kubernetes import EVICTED_S, NOT_READY_S, Api
 from tests.explore.loop import Loop
 from tests.explore.process import (
@@ -211,6 +212,7 @@ class Simulation:
 
         clock, replication = self.loop.time, "kubefort_coordinator.features.replication"
         replaced: dict[str, Any] = {
+            "kubefort_coordinator.core.checks.startup.STABLE_S": STABLE_S,  # tests/conftest.py shortens it
             "time.time": clock,
             "time.monotonic": clock,
             "time.thread_time": float,
@@ -506,6 +508,7 @@ class Simulation:
         if not host.up and not host.lost:
             host.up, host.boots = True, host.boots + 1
             host.reboot_required = ()
+            host.has_bad_unit = host.has_file_with(BAD_UNIT)
             self.agents[host].tasks[0].cancel()
             self.agents[host] = self.agent_class(self, host)
             self.start_coordinator(host)

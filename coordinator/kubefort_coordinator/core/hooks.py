@@ -1,9 +1,10 @@
 """The moments at which the core calls its features. core.feature has the methods that receive them."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from kubefort.model.document import Object
+from kubefort.model.hosts import connectivity
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import (
@@ -117,6 +118,12 @@ class ReturnToService(NamedTuple):
     host: str
 
 
+class CheckPods(NamedTuple):
+    """A phase has changed hosts, and asks for one check of their pods. `required` has the steps that must work."""
+
+    required: Mapping[str, tuple[connectivity.Step, ...]]
+
+
 class Wipe(NamedTuple):
     """A reset removes Kubefort's files from a host that is reachable."""
 
@@ -127,7 +134,7 @@ class StartScheduled(NamedTuple):
     """The scheduler starts the operations that are due."""
 
 
-Step = PlannedDrain | Evict | ReturnToService | Wipe | StartScheduled
+Step = PlannedDrain | Evict | ReturnToService | CheckPods | Wipe | StartScheduled
 
 # Feature.notice
 

@@ -2,8 +2,10 @@
 
 A slow host takes long, but it makes progress, and its components exit only while something that they need is missing.
 So a host has failed if a component keeps exiting although everything that it needs is healthy, or if nothing changes.
+One good report proves nothing, because a component that keeps exiting can pass a probe in between.
 """
 
+import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -17,9 +19,27 @@ CRASH_LOOP_S = 60.0
 MIN_RESTARTS = 2
 STALLED_S = 300.0
 """How long a host may make no progress. kubeadm waits four minutes for the control plane."""
+STABLE_S = 5.0
+"""How long the same process of each component must stay healthy. The agent probes a new process every second."""
+UNIDENTIFIED_FACTOR = 2.5
+"""Extends STABLE_S beyond the next probe of an agent that identifies no process, and probes every ten seconds."""
+MAX_HEALTHY_EXITS = 3
+"""How often a component may exit after it was healthy. What it needs to start was there, so waiting does not help."""
 
 START_ORDER = ("containerd", "kubelet", "etcd", "kube-apiserver")
 """Each of these components may need the ones before it. Any other component may need all of them."""
+
+
+class ChangeVerdict(NamedTuple):
+    """The state of a host or its pods after a change or a revert. Both fields are None if all is well.
+
+    Attributes:
+        wait: What is still missing.
+        failure: Why waiting any longer will not help; None if it may.
+    """
+
+    wait: str | None = None
+    failure: str | None = None
 
 
 class _StartupState(NamedTuple):
@@ -102,17 +122,84 @@ class StartupWatch:
         return now - self._last_progress
 
 
+class _HealthyRun(NamedTuple):
+    """A process of a component, and the monotonic time since which it has been healthy."""
+
+    process: str
+    since: float
+
+
+@dataclass
+class StabilityWatch:
+    """For how long the components of one host have been healthy since a change. Times are monotonic seconds.
+
+    Attributes:
+        _runs: Component → its current run, if it is healthy.
+        _new_processes: Component → each of its processes since the change → when that was first seen healthy.
+        _last_exits: Component → its last report with a log.
+    """
+
+    _runs: dict[str, _HealthyRun] = field(default_factory=dict)
+    _new_processes: dict[str, dict[str, float]] = field(default_factory=dict)
+    _last_exits: dict[str, Condition] = field(default_factory=dict)
+
+    @classmethod
+    def before_change(cls, status: NodeStatus | None) -> StabilityWatch:
+        """Return a watch that does not wait for the processes in `status`, as long as the change leaves them alone."""
+        watch = cls()
+        for condition in status.conditions if status else ():
+            if condition.ok and condition.process:
+                watch._runs[condition.name] = _HealthyRun(condition.process, -math.inf)
+        return watch
+
+    def observe(self, status: NodeStatus, now: float) -> None:
+        """Take a report of the host in its new state."""
+        runs = {}
+        for condition in status.conditions:
+            if condition.log:
+                self._last_exits[condition.name] = condition
+            if not condition.ok:
+                continue
+            run = self._runs.get(condition.name)
+            if run is None or run.process != condition.process:
+                run = _HealthyRun(condition.process, now)
+                self._new_processes.setdefault(condition.name, {}).setdefault(condition.process, now)
+            runs[condition.name] = run
+        self._runs = runs
+
+    def unproven(self, now: float) -> str | None:
+        """Return a healthy component whose process has yet to stay healthy for long enough, or None."""
+        is_any_identified = any(run.process for run in self._runs.values())
+        required_s = STABLE_S if is_any_identified else STABLE_S * UNIDENTIFIED_FACTOR
+        return next((name for name, run in self._runs.items() if now - run.since < required_s), None)
+
+    def failure(self, now: float) -> str | None:
+        """Return why the host has failed if a component keeps exiting soon after it is healthy, or else None."""
+        for name in sorted(self._new_processes, key=_start_position):
+            first_seen = self._new_processes[name]
+            run = self._runs.get(name)
+            has_settled = run is not None and now - run.since >= STABLE_S
+            if len(first_seen) <= MAX_HEALTHY_EXITS or has_settled:
+                continue
+            if name in self._last_exits:
+                return f"{name} keeps exiting{_explanation(self._last_exits[name])}"
+            # The agent reads the log only after some seconds, and a revert would end its chance.
+            if now - min(first_seen.values()) >= CRASH_LOOP_S:
+                return f"{name} keeps exiting"
+        return None
+
+
 def _root_causes(status: NodeStatus) -> list[Condition]:
     """Return the unhealthy components that come first in START_ORDER. The others may only be waiting for them."""
     unhealthy = [condition for condition in status.conditions if not condition.ok]
     if not unhealthy:
         return []
-    earliest = min(_start_position(condition) for condition in unhealthy)
-    return [condition for condition in unhealthy if _start_position(condition) == earliest]
+    earliest = min(_start_position(condition.name) for condition in unhealthy)
+    return [condition for condition in unhealthy if _start_position(condition.name) == earliest]
 
 
-def _start_position(condition: Condition) -> int:
-    return START_ORDER.index(condition.name) if condition.name in START_ORDER else len(START_ORDER)
+def _start_position(component: str) -> int:
+    return START_ORDER.index(component) if component in START_ORDER else len(START_ORDER)
 
 
 def _is_ok(status: NodeStatus, name: str) -> bool:

@@ -1,8 +1,11 @@
 """The base of phases that change what a host runs: a version, settings or a run mode.
 
-    prepare ─▶ change ─▶ healthy ─▶ finish ─▶ Done
-                  └────▶ failed ──▶ revert ─▶ healthy ─▶ uncordon ─▶ Pause
-                            └─────▶ cannot revert ─────────────────▶ Pause
+    prepare ─▶ change ─▶ stays healthy ─▶ pods work ─▶ finish ─▶ Done
+                  └────▶ failed ◀─────────────┘
+                            ├─────▶ revert ─▶ stays healthy ─▶ uncordon ─▶ pods work ─▶ Pause
+                            └─────▶ cannot revert ────────────────────────────────────▶ Pause
+
+Only a phase with `checks_pods` has the step "pods work". Its batch succeeds or is reverted as a whole.
 
 The change and the revert are each one write to the host's record, together with its Attempt, so a restarted coordinator
 continues either. Neither needs the Kubernetes API, which is down if the only control-plane host has failed.
@@ -11,7 +14,7 @@ continues either. Neither needs the Kubernetes API, which is down if the only co
 from abc import abstractmethod
 from dataclasses import dataclass, field
 from functools import partial
-from typing import ClassVar, NamedTuple, cast
+from typing import ClassVar, cast
 
 import msgspec
 from kubefort.errors import Unavailable
@@ -19,10 +22,11 @@ from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines
 
-from kubefort_coordinator.core.checks import etcd_members, host_health, vip
-from kubefort_coordinator.core.checks.startup import StartupWatch
+from kubefort_coordinator.core.checks import changed_pods, etcd_members, host_health, vip
+from kubefort_coordinator.core.checks.changed_pods import PodsWatch
+from kubefort_coordinator.core.checks.startup import ChangeVerdict, StabilityWatch, StartupWatch
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, wait_concurrently
+from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Wait, wait_concurrently
 from kubefort_coordinator.core.phases import cordon, pod_uptime
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
@@ -34,27 +38,28 @@ class _ChangeProgress:
 
     Attributes:
         watches: (host, whether it has been reverted) → what the host has reported since its change or its revert.
+        stability: The same keys → for how long the host's components have been healthy.
+        pods, reverted_pods: The connectivity checks after the change, and those after the revert.
+        awaits_pods: Whether the batch has yet to pass a connectivity check, so that no host may finish.
+        pods_failure: Why the batch has failed that check; None if it has not.
+        recovered: The hosts that were reverted, and are healthy again.
+        bystanders: The hosts that were reverted only because another one has failed.
         failures: Host → the final report on its failure.
         finished: The hosts that need no further step.
         reverting: Whether a host of the batch has been told to revert.
     """
 
     watches: dict[tuple[str, bool], StartupWatch] = field(default_factory=dict)
+    stability: dict[tuple[str, bool], StabilityWatch] = field(default_factory=dict)
+    pods: PodsWatch = field(default_factory=PodsWatch)
+    reverted_pods: PodsWatch = field(default_factory=PodsWatch)
+    awaits_pods: bool = False
+    pods_failure: str | None = None
+    recovered: set[str] = field(default_factory=set)
+    bystanders: set[str] = field(default_factory=set)
     failures: dict[str, str] = field(default_factory=dict)
     finished: set[str] = field(default_factory=set)
     reverting: bool = False
-
-
-class _StartupVerdict(NamedTuple):
-    """The state of a host after its change or its revert. Both fields are None if it is healthy.
-
-    Attributes:
-        wait: What the host lacks to be healthy.
-        failure: Why waiting any longer will not help; None if it may.
-    """
-
-    wait: str | None = None
-    failure: str | None = None
 
 
 @dataclass(frozen=True)
@@ -65,11 +70,14 @@ class ChangeHosts(BatchPhase):
 
     Attributes:
         reverts: False for a change that cannot or must not be undone, such as a restart. A failure then only pauses.
+        checks_pods: Require what worked for pods before the change, if the rollout has recorded that, and revert the
+            batch otherwise. Pass `step_checks_pods` to the rollout.
     """
 
     progress: _ChangeProgress = field(default_factory=_ChangeProgress, init=False, compare=False, repr=False)
     deadline: ClassVar[float] = 3600.0
     reverts: ClassVar[bool] = True
+    checks_pods: ClassVar[bool] = False
 
     @property
     def poll_interval_s(self) -> float:
@@ -105,6 +113,21 @@ class ChangeHosts(BatchPhase):
         """Return why the change must not be reverted automatically, or None if it may be."""
         return None
 
+    def revert_stops_etcd(self, host: HostRecord, reverted: HostChanges) -> bool:
+        """Return whether writing `reverted` to the host's record can stop its etcd member."""
+        return self.stops_etcd
+
+    def reverted_values(self, coordinator: Coordinator, host: HostRecord, previous: HostChanges) -> HostChanges:
+        """Return what a revert writes to the host's record. `previous` has the values from before the change."""
+        return previous
+
+    def finish_revert(self, coordinator: Coordinator, name: str) -> None:
+        """Complete the revert of a host that works again."""
+
+    def is_unaffected(self, coordinator: Coordinator, host: HostRecord) -> bool:
+        """Return whether the change leaves the host as it has been all along, so that its health does not matter."""
+        return False
+
     def hint(self, coordinator: Coordinator) -> str | None:
         """Return how to undo the whole operation, as a sentence that starts with "to", or None if there is no way."""
         return None
@@ -113,13 +136,48 @@ class ChangeHosts(BatchPhase):
         return tuple(name for name in self.hosts if self.changes(coordinator, coordinator.records.require_host(name)))
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        progress = self.progress
+        has_pod_check = self.checks_pods and bool(changed_pods.required_steps(coordinator, self.hosts))
+        progress.awaits_pods = has_pod_check and not progress.pods.has_passed
+        outcome = await self._step_all(coordinator)
+        if not isinstance(outcome, Done):
+            return outcome
+
+        if progress.awaits_pods:
+            if not progress.failures:
+                verdict = await progress.pods.judge(coordinator, self.hosts)
+                if verdict.wait and not verdict.failure:
+                    return Wait(verdict.wait, self.poll_interval_s)
+                progress.pods_failure = verdict.failure
+                progress.awaits_pods = not progress.pods.has_passed
+            # The healthy hosts have waited for the result. Now they finish, or are reverted.
+            outcome = await self._step_all(coordinator)
+            if not isinstance(outcome, Done):
+                return outcome
+        if progress.failures:
+            return await self._end_after_failures(coordinator)
+        return outcome
+
+    async def _step_all(self, coordinator: Coordinator) -> Outcome:
         attempts = (self._attempt(coordinator.records.require_host(name)) for name in self.hosts)
         self.progress.reverting = any(attempt and attempt.failure for attempt in attempts)
         step = partial(self._step, coordinator)
-        outcome = await wait_concurrently(self.hosts, step, self.progress.finished, self.poll_interval_s)
-        if isinstance(outcome, Done) and self.progress.failures:
-            return self._pause_for_failures(coordinator)
-        return outcome
+        return await wait_concurrently(self.hosts, step, self.progress.finished, self.poll_interval_s)
+
+    async def _end_after_failures(self, coordinator: Coordinator) -> Wait | Pause:
+        """Check that pods work again on the reverted hosts, and then pause the operation."""
+        recovered = tuple(sorted(self.progress.recovered))
+        verdict = ChangeVerdict()
+        if self.checks_pods:
+            verdict = await self.progress.reverted_pods.judge(coordinator, recovered)
+        if verdict.wait and not verdict.failure:
+            return Wait(f"{verdict.wait}, after the change was reverted", self.poll_interval_s)
+        for name in recovered:
+            if verdict.failure:
+                self.progress.failures[name] += f", but then the rollout {verdict.failure}"
+            else:
+                self.finish_revert(coordinator, name)
+        return self._pause_for_failures(coordinator)
 
     def _pause_for_failures(self, coordinator: Coordinator) -> Pause:
         operation_id = self.operation_id(coordinator)
@@ -130,13 +188,15 @@ class ChangeHosts(BatchPhase):
         if undo_hint := self.hint(coordinator):
             hints.append(undo_hint)
         hints.append(f"to leave the hosts as they are now, run `kfctl operation abort {operation_id}`")
-        reports = [report for _, report in sorted(self.progress.failures.items())]
+        # Only the first reports are shown, so those with the cause go first.
+        names = sorted(self.progress.failures, key=lambda name: (name in self.progress.bystanders, name))
+        reports = [self.progress.failures[name] for name in names]
         return Pause("\n".join(first_lines(reports)), "\n".join(hints))
 
     async def _step(self, coordinator: Coordinator, name: str) -> str | None:
         """Advance one host. Return what to wait for, or None if it has succeeded, has failed, or is left unchanged."""
         host = coordinator.records.require_host(name)
-        if name in self.progress.failures:
+        if name in self.progress.failures or self.is_unaffected(coordinator, host):
             return None
         attempt = self._attempt(host)
         if attempt and attempt.failure:
@@ -151,7 +211,20 @@ class ChangeHosts(BatchPhase):
             if wait := _disconnected_control_plane_blocker(coordinator, host):
                 return wait
             self._publish_change(coordinator, coordinator.records.require_host(name))
+        elif failure := self._batch_failure(host):
+            return await self._revert(coordinator, name, failure)
         return await self._verify_change(coordinator, name)
+
+    def _batch_failure(self, host: HostRecord) -> str | None:
+        """Return why a changed host must be reverted with the rest of its batch, or None if it need not be."""
+        progress = self.progress
+        if progress.pods_failure:
+            return progress.pods_failure
+        has_other_host_failed = bool(progress.failures) or progress.reverting
+        if progress.awaits_pods and has_other_host_failed and self._attempt(host):
+            progress.bystanders.add(host.name)
+            return "another host of its batch has failed"
+        return None
 
     async def _verify_change(self, coordinator: Coordinator, name: str) -> str | None:
         """Finish the change of a host that is healthy, or revert one that has failed. Return what to wait for."""
@@ -163,6 +236,8 @@ class ChangeHosts(BatchPhase):
             return None
         if verdict.wait:
             return verdict.wait
+        if self.progress.awaits_pods:
+            return None
         if wait := await self.finish(coordinator, name):
             return wait
         if self.reverts:
@@ -176,17 +251,22 @@ class ChangeHosts(BatchPhase):
     def _publish_change(self, coordinator: Coordinator, host: HostRecord) -> None:
         """Write the change to the host's record, together with the values that a revert restores."""
         changes = self.changes(coordinator, host)
+        status = coordinator.sessions.session(host.name).status
+        if host.attempt is None:  # otherwise its processes have yet to prove themselves
+            self.progress.stability[host.name, False] = StabilityWatch.before_change(status)
         if self.reverts:
-            status = coordinator.sessions.session(host.name).status
+            earlier = self._attempt(host)
             is_broken_by_earlier_change = host.attempt is not None and status is not None and not status.healthy
-            if is_broken_by_earlier_change:
+            if is_broken_by_earlier_change or (earlier and not earlier.previous):
                 previous_values = {}  # they are not known to work, so there is nothing to revert to
             else:
                 previous_values = {key: msgspec.to_builtins(getattr(host, key)) for key in changes}
+                if earlier:  # it was aborted before it had proved healthy, so a revert goes back further
+                    previous_values |= earlier.previous
             changes["attempt"] = Attempt(self.change_id, previous_values)
         coordinator.publisher.update_host(host.name, **changes)
 
-    async def _judge_startup(self, coordinator: Coordinator, name: str, *, reverted: bool) -> _StartupVerdict:
+    async def _judge_startup(self, coordinator: Coordinator, name: str, *, reverted: bool) -> ChangeVerdict:
         """Check whether a host is healthy, is still starting, or has failed."""
         try:
             wait = await self.health_blocker(coordinator, name)
@@ -194,11 +274,23 @@ class ChangeHosts(BatchPhase):
         except Unavailable as error:
             wait = error.message
             is_cluster_unavailable = True
-        if not wait:
-            return _StartupVerdict()
+        now = coordinator.monotonic()
         status = _status_to_judge(coordinator, name, is_cluster_unavailable=is_cluster_unavailable)
+
+        # The time counts from the agent's first good report, so it overlaps with whatever else the host waits for.
+        stability = self.progress.stability.setdefault((name, reverted), StabilityWatch())
+        has_proved_healthy = self.reverts and coordinator.records.require_host(name).attempt is None
+        if status is not None and not has_proved_healthy:
+            stability.observe(status, now)
+            if not wait and (component := stability.unproven(now)):
+                wait = f"{component} on {name} to stay healthy"
+        if not wait:
+            return ChangeVerdict()
         watch = self.progress.watches.setdefault((name, reverted), StartupWatch())
-        return _StartupVerdict(wait, watch.observe(status, wait, coordinator.monotonic()))
+        failure = watch.observe(status, wait, now)
+        if status is not None:
+            failure = stability.failure(now) or failure
+        return ChangeVerdict(wait, failure)
 
     async def _revert(self, coordinator: Coordinator, name: str, failure: str) -> str | None:
         """Restore the values that a failed host had before the change, if that is allowed. Return what to wait for."""
@@ -210,19 +302,21 @@ class ChangeHosts(BatchPhase):
             self.progress.failures[name] = f"{name}: {failure}; the host was not reverted, because {reason}"
             return None
 
+        # The previous values are stored as plain data. Convert each back to the type of its field.
+        field_types = {host_field.name: host_field.type for host_field in msgspec.structs.fields(HostRecord)}
+        previous = {key: msgspec.convert(value, field_types[key]) for key, value in attempt.previous.items()}
+        changes = self.reverted_values(coordinator, host, cast(HostChanges, previous))
+
         status = coordinator.sessions.session(name).status
         etcd_condition = status.condition("etcd") if status else None
-        stops_working_member = self.stops_etcd and etcd_condition is not None and not etcd_condition.failed
-        if stops_working_member:
+        has_working_member = etcd_condition is not None and not etcd_condition.failed
+        if has_working_member and self.revert_stops_etcd(host, changes):
             wait = await etcd_members.prepare_stop(coordinator, host)
             if wait:
                 return f"{wait}, to revert {name} ({failure})"
 
-        # The previous values are stored as plain data. Convert each back to the type of its field.
-        field_types = {host_field.name: host_field.type for host_field in msgspec.structs.fields(HostRecord)}
-        changes = {key: msgspec.convert(value, field_types[key]) for key, value in attempt.previous.items()}
         changes["attempt"] = msgspec.structs.replace(attempt, failure=failure)
-        coordinator.publisher.update_host(name, **cast(HostChanges, changes))
+        coordinator.publisher.update_host(name, **changes)
         self.progress.reverting = True
         coordinator.events.record(name, "Reverting", f"{self.title}: reverting {name}: {failure}", warning=True)
         return await self._await_recovery(coordinator, name, failure)
@@ -237,6 +331,7 @@ class ChangeHosts(BatchPhase):
         else:
             if wait := await cordon.release_in_rollout(coordinator, name):
                 return wait
+            self.progress.recovered.add(name)
             result = "and is healthy again"
         self.progress.failures[name] = f"{name}: {failure}; the host was reverted {result}"
         return None

@@ -18,6 +18,7 @@ decorator `rollout_options`. `resolve` fixes the hosts, their order and their zo
 resumed operation has the same phases.
 
 If a step can affect pods, a connectivity check before and after it decides whether its hosts return to service.
+A step that changes settings runs the second check itself, and reverts its batch if that fails.
 
 A gate must never block a repair. By default, a rollout therefore starts on any cluster, and its gates only require that
 the cluster is no worse than at the start. Planned maintenance passes `require_healthy` instead.

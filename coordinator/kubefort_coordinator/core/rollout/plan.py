@@ -45,6 +45,8 @@ _UNDER_PODS = frozenset({"kubelet", "containerd", PROXY})
 """Components on which the pods of a host depend."""
 _CONTROL_PLANE_GROUP = -1
 """The group number of all control-plane hosts. The groups of workers count from 0."""
+GENTLE_GROWTH = 8
+"""If a change restarts nothing, a batch has up to this many workers for each one that has passed the checks."""
 
 
 class RolloutSections(NamedTuple):
@@ -76,6 +78,9 @@ def phases(
     is_rollback: bool = False,
     done: Callable[[str], bool] = lambda name: False,
     uncordon: bool = False,
+    stays_up: Callable[[str], bool] | None = None,
+    step_checks_pods: bool = False,
+    is_gentle: bool = False,
     before: Iterable[Phase] = (),
     after: Iterable[Phase] = (),
 ) -> tuple[Phase, ...]:
@@ -95,6 +100,9 @@ def phases(
         is_rollback=is_rollback,
         done=done,
         uncordon=uncordon,
+        stays_up=stays_up,
+        step_checks_pods=step_checks_pods,
+        is_gentle=is_gentle,
     )
     return (*rollout.baseline, *before, *rollout.control_plane, *rollout.workers, *after, *rollout.final_gate)
 
@@ -112,6 +120,9 @@ def sections(
     is_rollback: bool = False,
     done: Callable[[str], bool] = lambda name: False,
     uncordon: bool = False,
+    stays_up: Callable[[str], bool] | None = None,
+    step_checks_pods: bool = False,
+    is_gentle: bool = False,
 ) -> RolloutSections:
     """Return the phases of a rollout by section. If no host changes, all are empty, unless `require_healthy` is set.
 
@@ -125,6 +136,9 @@ def sections(
         is_rollback: The hosts that have yet to change may be breaking pods, so that does not hold a gate.
         done: Returns whether a host has the change by now, so that it needs no gate and no traffic shift.
         uncordon: A gate first uncordons the hosts of its batch, if they are still cordoned since a pause.
+        stays_up: Returns whether a host needs no traffic shift, if that applies to more hosts than `done`.
+        step_checks_pods: The step runs the connectivity check after its change itself, so that it can revert.
+        is_gentle: The step restarts nothing on workers. Unless the operator has limited them, batches grow faster.
     """
 
     @functools.cache
@@ -134,7 +148,9 @@ def sections(
     control_planes = {host.name for host in coordinator.hosts.control_planes()}
     group_of = _group_numbering(options, control_planes)
     planned = batches(options, coordinator) if order is None else order
-    changing = _after_splits(options, [batch for batch in planned if step_of(batch)], step_of, group_of)
+    grows_fast = is_gentle and not options.max_unavailable
+    changing = [batch for batch in planned if step_of(batch)]
+    changing = _after_splits(options, changing, step_of, group_of, grows_fast=grows_fast)
     if not changing and not require_healthy:
         return RolloutSections()
 
@@ -167,11 +183,11 @@ def sections(
             section.extend(feature.phases(coordinator, hooks.BeforeBatch(batch, done)))
         outdated = () if is_rollback else _with_new_defaults(options, batch, control_planes)
         if is_control_plane and (interrupts_api or outdated):
-            section.extend(shift_traffic_phases(coordinator, batch[0], _never if outdated else done))
+            section.extend(shift_traffic_phases(coordinator, batch[0], _never if outdated else stays_up or done))
         if outdated:
             section.append(new_defaults.phase_for(coordinator, outdated))
         section.extend(step_of(batch))
-        if checks_connectivity:
+        if checks_connectivity and not step_checks_pods:
             section.extend(feature.phases(coordinator, hooks.AfterBatch(batch, options.gate)))
     return RolloutSections([gates.baseline_phase()], control_plane_section, worker_section, [gates.final_gate()])
 
@@ -346,16 +362,36 @@ def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[s
     return [*control_plane_batches, *zones.batches(groups, first_size, largest_size)]
 
 
+def _merged(order: Sequence[Batch], group_of: Callable[[str], int], zones: Zones) -> list[Batch]:
+    """Join consecutive batches of workers in the same group and zone, as far as GENTLE_GROWTH allows."""
+    merged: list[Batch] = []
+    checked_workers = 0  # those before the last batch of `merged`
+    for batch in order:
+        if not merged or group_of(merged[-1][0]) == _CONTROL_PLANE_GROUP:
+            merged.append(batch)
+            continue
+        last = merged[-1]
+        are_alike = group_of(last[0]) == group_of(batch[0]) and zones.of(last[0]) == zones.of(batch[0])
+        if are_alike and len(last) + len(batch) <= GENTLE_GROWTH * checked_workers:
+            merged[-1] = last + batch
+        else:
+            checked_workers += len(last)
+            merged.append(batch)
+    return merged
+
+
 def _after_splits(
-    options: RolloutOptions, order: list[Batch], step: Step, group_of: Callable[[str], int]
+    options: RolloutOptions, order: list[Batch], step: Step, group_of: Callable[[str], int], *, grows_fast: bool
 ) -> list[Batch]:
     """Return the batches as the rollout's splits have rearranged them.
 
     A split records that, at one batch, the running rollout took some hosts first or put some last. It affects that
-    batch and the later ones. A split that matches no batch has no effect.
+    batch and the later ones. A split that matches no batch has no effect. With `grows_fast`, batches are merged.
     """
-    largest = max((len(batch) for batch in order), default=1)
     zones = zones_of(options)
+    if grows_fast:
+        order = _merged(order, group_of, zones)
+    largest = max((len(batch) for batch in order), default=1)
     start = 0
     growth_start = 0  # the position from which the batches have grown
     for split in options.splits:
@@ -373,6 +409,9 @@ def _after_splits(
             if not options.max_unavailable:
                 size = min(largest, _size_after(split, order[growth_start:position], zones))
             remaining = _regroup(remaining, split, group_of, zones, size=size, largest=largest)
+            if grows_fast:
+                begun = 1 if split.first else 0  # the split's own batch stays as it is
+                remaining = remaining[:begun] + _merged(remaining[begun:], group_of, zones)
         order = order[:position] + remaining
         start = position
     return [batch for batch in order if step(batch)]  # a batch without phases has nothing to change

@@ -41,6 +41,8 @@ class Health(Feature):
     async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str | None:
         if isinstance(step, hooks.ReturnToService):
             return await gate.release_in_batch(coordinator, step.host)
+        if isinstance(step, hooks.CheckPods):
+            return await gate.check_and_release(coordinator, step.required)
         return None
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:

@@ -1,21 +1,27 @@
 """Work out what a change of settings leads to: the new cluster settings, and the components that restart."""
 
 from collections.abc import Mapping
+from typing import NamedTuple
 
 import msgspec
 from kubefort.kubeadm.kubelet import for_host
-from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.kubeadm.node_pools import with_pool
+from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, PROXY
+from kubefort.kubeadm.node_pools import node_labels, node_taints, with_pool
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.network import bgp
 from kubefort.model.operations.operation import ConfigureArguments
 from kubefort.model.settings import host_files
-from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, NodePool
+from kubefort.model.settings.cluster import CONTROL_PLANE, SETTINGS, WORKER, Cluster, ComponentSettings, NodePool
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_run_modes, with_settings
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.reconfigure.node_pools import with_new_pools
+
+UNDER_PODS = frozenset({"files", "sysctls", "kernel_modules", "pod_mtu"})
+"""The cluster fields that can break pods even if no component restarts. No path or value counts as harmless."""
+_INTERRUPT_TRAFFIC = frozenset({"bgp", "pod_mtu"})
+"""The cluster fields whose change disturbs a worker although none of its components restarts."""
 
 
 def requested(arguments: ConfigureArguments, cluster: Cluster) -> Cluster:
@@ -62,6 +68,80 @@ def restarted_by(old: Cluster, new: Cluster) -> set[str]:
         restarted.update(host_files.users(old, file))
         restarted.update(host_files.users(new, file))
     return restarted
+
+
+class _WorkerEffect(NamedTuple):
+    """What a change does to a worker. `changes_node` is set if its pool gets other labels or taints."""
+
+    restarted: set[str]
+    gets_other_files: bool
+    changes_node: bool
+
+
+def is_same_on_hosts(old: Cluster, new: Cluster) -> bool:
+    """Return whether a change from `old` to `new` restarts nothing, and changes nothing that pods depend on."""
+    return not restarted_by(old, new) and all(getattr(old, name) == getattr(new, name) for name in UNDER_PODS)
+
+
+class HostEffects:
+    """What a change does to each host.
+
+    It compares with the recorded settings, and not with those that a host has by now, so a resumed plan is the same.
+    """
+
+    def __init__(self, arguments: ConfigureArguments, coordinator: Coordinator) -> None:
+        self._arguments = arguments
+        self._coordinator = coordinator
+        self._old = coordinator.records.require_cluster().cluster
+        self._new = requested(arguments, self._old)
+        self._worker_effects: dict[bytes, _WorkerEffect] = {}
+
+    def applies_to(self, name: str) -> bool:
+        """Return whether the change includes the host's kubelet or pool, a component that it runs, or its fields."""
+        arguments = self._arguments
+        host = self._coordinator.records.require_host(name)
+        if name in arguments.kubelets or name in arguments.host_pools:
+            return True
+        if arguments.fields.keys() - {"files"}:
+            return True
+        if not components_on(self._coordinator, name).isdisjoint(arguments.components):
+            return True
+        if "files" not in arguments.fields:
+            return False
+        if host.role == CONTROL_PLANE or host.fields or host.settings:
+            return True
+        return self._on_worker(host).gets_other_files
+
+    def is_gentle(self, name: str) -> bool:
+        """Return whether a worker restarts nothing and keeps its pods. Control-plane hosts go alone in any case."""
+        arguments = self._arguments
+        host = self._coordinator.records.require_host(name)
+        if host.role == CONTROL_PLANE:
+            return True
+        changes_pool = arguments.host_pools.get(name, host.pool_name) != host.pool_name
+        if changes_pool or name in arguments.kubelets or not _INTERRUPT_TRAFFIC.isdisjoint(arguments.fields):
+            return False
+        effect = self._on_worker(host)
+        if effect.changes_node:
+            return False
+        # A repair can restart what the recorded settings do not show.
+        restarted = restarts_on_host(self._coordinator, host, arguments.components, arguments.fields)
+        return not restarted and effect.restarted.isdisjoint({PROXY, *components_on(self._coordinator, name)})
+
+    def _on_worker(self, host: HostRecord) -> _WorkerEffect:
+        key = msgspec.json.encode((host.pool_name, host.kubelet))  # most workers are alike
+        if key not in self._worker_effects:
+            old_pool = self._old.node_pool(host.pool_name)
+            new_pool = self._new.node_pool(host.pool_name)
+            old = for_host(with_pool(self._old, old_pool), host.kubelet)
+            new = for_host(with_pool(self._new, new_pool), host.kubelet)
+            self._worker_effects[key] = _WorkerEffect(
+                restarted=restarted_by(old, new),
+                gets_other_files=host_files.files_for(old, WORKER) != host_files.files_for(new, WORKER),
+                changes_node=node_labels(old_pool, {}) != node_labels(new_pool, {})
+                or node_taints(old_pool, ()) != node_taints(new_pool, ()),
+            )
+        return self._worker_effects[key]
 
 
 def restarts_for_pool(coordinator: Coordinator, host: HostRecord, pool: NodePool | None) -> set[str]:

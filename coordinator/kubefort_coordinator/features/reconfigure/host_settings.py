@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import ClassVar
 
@@ -15,7 +15,7 @@ from kubefort.model.text import format_names
 from kubefort_coordinator.core.checks import bgp_peers, etcd_members, host_health
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_settings
-from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase
 from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.core.phases.change import ChangeHosts
 from kubefort_coordinator.core.phases.restart import now
@@ -32,6 +32,8 @@ from kubefort_coordinator.features.reconfigure.effects import (
 
 SESSIONS_STABLE_S = 3.0
 """How long BGP sessions must stay established after a change. An agent's first report can be from before it."""
+_KUBELET_FIELD = "kubelet"
+"""A host has this field, with the value that it uses anyway, during a change of its own or its pool's settings."""
 
 
 @dataclass(frozen=True)
@@ -50,69 +52,19 @@ class CheckBgp(Phase):
 
 
 @dataclass(frozen=True)
-class _ChangeSettings(ChangeHosts):
-    """The base of the phases that change the settings of a batch of hosts."""
-
-    exclusive: ClassVar[bool] = True
-
-    def hint(self, coordinator: Coordinator) -> str:
-        return "to change the settings, or to restore the previous ones, edit cluster.yaml and run `kfctl apply` again"
-
-
-@dataclass(frozen=True)
-class RestartWithSettings(_ChangeSettings):
-    """Restart a component with new settings, unless it already has them.
-
-    Attributes:
-        requested_at: The time of the restart request, which identifies it to the agent.
-    """
-
-    component: str = ""
-    requested_at: str = ""
-    settings: ComponentSettings = field(default_factory=ComponentSettings)
-    name: ClassVar[str] = "restart"
-
-    @property
-    def title(self) -> str:
-        return f"Restart {self.component} on {format_names(self.hosts)} with new settings"
-
-    @property
-    def change_id(self) -> str:
-        return f"settings of {self.component}"
-
-    @property
-    def stops_etcd(self) -> bool:
-        return self.component == "etcd"
-
-    def changes(self, coordinator: Coordinator, host: HostRecord) -> HostChanges:
-        cluster = coordinator.records.require_cluster().cluster
-        component = self.component
-        current = with_settings(cluster, host.settings).component(component)
-        wanted = with_settings(cluster, {component: self.settings}).component(component)
-        if current == wanted:
-            return {}
-        return {
-            "restarts": {**host.restarts, component: self.requested_at},
-            "settings": {**host.settings, component: self.settings},
-        }
-
-    async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
-        return await host_health.stop_blocker(coordinator, host.name, self.component)
-
-    async def health_blocker(self, coordinator: Coordinator, name: str) -> str | None:
-        return await host_health.started_blocker(coordinator, name, self.component)
-
-
-@dataclass(frozen=True)
-class Reconfigure(_ChangeSettings):
+class Reconfigure(ChangeHosts):
     """Give hosts new cluster fields and component settings, restart what they affect, and wait until they are healthy.
 
     Both change together, because a flag can name a file that is added or removed by the same change.
+
+    A plan takes each key of a host's `fields` and `settings` for an unfinished change. So a reverted host keeps those
+    keys, with its previous values, until it works again.
 
     Attributes:
         kubelets: Host → the kubelet settings that replace those of that host.
         pools: Host → the pool that it gets, or None if it leaves its pool.
         _established_since: (host, generation of its spec) → the monotonic time since which its BGP sessions are up.
+        _failed_before: Host → the components that had failed before its change.
     """
 
     fields: Mapping[str, object] = field(default_factory=dict)
@@ -120,6 +72,9 @@ class Reconfigure(_ChangeSettings):
     kubelets: Mapping[str, HostKubelet] = field(default_factory=dict)
     pools: Mapping[str, NodePool | None] = field(default_factory=dict)
     name: ClassVar[str] = "reconfigure"
+    exclusive: ClassVar[bool] = True
+    checks_pods: ClassVar[bool] = True
+    _failed_before: dict[str, set[str]] = field(default_factory=dict, init=False, compare=False, repr=False)
     _established_since: dict[tuple[str, int], float] = field(
         default_factory=dict, init=False, compare=False, repr=False
     )
@@ -145,8 +100,53 @@ class Reconfigure(_ChangeSettings):
             "settings": {**host.settings, **self.components},
             "restarts": {**host.restarts, **restart_requests},
         }
+        if kubelet != host.kubelet:
+            changes["fields"] = _current_fields(coordinator, host, [_KUBELET_FIELD]) | changes["fields"]
         changes.update(node_pools.host_changes(host, pool))
         return changes
+
+    def hint(self, coordinator: Coordinator) -> str:
+        return "to change the settings, or to restore the previous ones, edit cluster.yaml and run `kfctl apply` again"
+
+    def is_unaffected(self, coordinator: Coordinator, host: HostRecord) -> bool:
+        is_named = host.name in self.kubelets or host.name in self.pools
+        if is_named or host.attempt or host.fields or host.settings:
+            return False
+        return not self.changes(coordinator, host)
+
+    def revert_blocker(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        # The change may be a repair that is not enough yet, and a revert would bring the cause back.
+        failed = _failed_components(coordinator, host.name)
+        if failed and failed <= self._failed_before.get(host.name, set()):
+            return f"{format_names(sorted(failed))} had failed before the change"
+        return None
+
+    def revert_stops_etcd(self, host: HostRecord, reverted: HostChanges) -> bool:
+        return reverted.get("restarts", host.restarts).get("etcd") != host.restarts.get("etcd")
+
+    def reverted_values(self, coordinator: Coordinator, host: HostRecord, previous: HostChanges) -> HostChanges:
+        before = msgspec.structs.replace(host, **previous)
+        cluster = cluster_of(coordinator.records.require_cluster().cluster, before)
+        field_names = [*before.fields, *host.fields]
+        if before.pool != host.pool:
+            field_names.append(_KUBELET_FIELD)
+        reverted = previous.copy()
+        reverted["fields"] = _current_fields(coordinator, before, field_names)
+        reverted["settings"] = {name: cluster.component(name) for name in host.settings} | before.settings
+        return reverted
+
+    def finish_revert(self, coordinator: Coordinator, name: str) -> None:
+        host = coordinator.records.require_host(name)
+        cluster = coordinator.records.require_cluster().cluster
+        coordinator.publisher.update_host(
+            name,
+            fields={key: value for key, value in host.fields.items() if with_fields(cluster, {key: value}) != cluster},
+            settings={
+                component: settings
+                for component, settings in host.settings.items()
+                if with_settings(cluster, {component: settings}).component(component) != cluster.component(component)
+            },
+        )
 
     async def finish(self, coordinator: Coordinator, name: str) -> str | None:
         """Give the Node the labels and taints of its new pool. Until now, a revert had nothing to undo there."""
@@ -154,9 +154,14 @@ class Reconfigure(_ChangeSettings):
         if host.pool_leftovers is not None:
             await node_write(name, node_pools.node_change(host, host.pool)).send(coordinator.kubernetes())
             coordinator.publisher.update_host(name, pool_leftovers=None, attempt=None)
+        only_marks_change = _KUBELET_FIELD in host.fields and _KUBELET_FIELD not in self.fields
+        if only_marks_change and host.fields[_KUBELET_FIELD] == coordinator.records.require_cluster().cluster.kubelet:
+            fields = {key: value for key, value in host.fields.items() if key != _KUBELET_FIELD}
+            coordinator.publisher.update_host(name, fields=fields)
         return None
 
     async def prepare(self, coordinator: Coordinator, host: HostRecord) -> str | None:
+        self._failed_before[host.name] = _failed_components(coordinator, host.name)
         restarted = restarts_on_host(coordinator, host, self.components, self.fields) or []
         for component in restarted:
             if blocker := await host_health.stop_blocker(coordinator, host.name, component):
@@ -174,7 +179,8 @@ class Reconfigure(_ChangeSettings):
         """Return what to wait for until the BGP sessions of a host with new BGP settings are stable, or None."""
         host = coordinator.records.require_host(name)
         spec = coordinator.publisher.spec(name)
-        has_new_bgp_settings = "bgp" in self.fields and "bgp" in host.fields
+        is_reverted = host.attempt is not None and bool(host.attempt.failure)
+        has_new_bgp_settings = "bgp" in self.fields and "bgp" in host.fields and not is_reverted
         if not has_new_bgp_settings or not bgp.peers_of(spec.cluster.bgp, spec.node):
             return None
 
@@ -187,6 +193,19 @@ class Reconfigure(_ChangeSettings):
         if checked_at - established_since < SESSIONS_STABLE_S:
             return f"the BGP sessions of {name} to stay established"
         return None
+
+
+def _current_fields(coordinator: Coordinator, host: HostRecord, names: Iterable[str]) -> dict[str, object]:
+    """Return the values that a host uses for these cluster fields, as JSON data for its record."""
+    current = cluster_of(coordinator.records.require_cluster().cluster, host)
+    return {name: json.loads(msgspec.json.encode(getattr(current, name))) for name in names}
+
+
+def _failed_components(coordinator: Coordinator, name: str) -> set[str]:
+    status = coordinator.sessions.session(name).status
+    if status is None:
+        return set()
+    return {condition.name for condition in status.conditions if condition.failed}
 
 
 @dataclass(frozen=True)
@@ -214,7 +233,9 @@ class RepairMembers(Phase):
         with coordinator.publisher.transaction():
             for host in _exited_without_quorum(coordinator):
                 restarted = restarts_on_host(coordinator, host, change.components, change.fields) or []
-                if "etcd" in restarted:
+                # A file that no component names can keep the container runtime from starting, and with it etcd.
+                may_repair_node = _has_failed_node(coordinator, host.name) and bool(change.changes(coordinator, host))
+                if "etcd" in restarted or may_repair_node:
                     coordinator.hosts.require_unpaused(host.name)
                     coordinator.publisher.update_host(host.name, **change.changes(coordinator, host))
                     repaired.append(host.name)
@@ -245,45 +266,21 @@ async def _etcd_has_quorum(coordinator: Coordinator) -> bool:
 
 
 def _exited_without_quorum(coordinator: Coordinator) -> list[HostRecord]:
-    """Return the hosts whose etcd member keeps exiting, unless any connected host reports a healthy member."""
+    """Return the hosts whose etcd member keeps exiting or cannot start, unless any host reports a healthy member."""
     members = coordinator.hosts.control_planes("etcd")
     reports = (coordinator.sessions.condition_of(host.name, "etcd") for host in members)
     if any(report and report.ok for report in reports):
         return []
-    return [host for host in members if etcd_members.has_exited(coordinator, host.name)]
+    return [
+        host
+        for host in members
+        if etcd_members.has_exited(coordinator, host.name) or _has_failed_node(coordinator, host.name)
+    ]
 
 
-@dataclass(frozen=True)
-class WriteFiles(Phase):
-    """Give hosts new `files` all at once, and wait until they have written them. No component restarts."""
-
-    hosts: tuple[str, ...] = ()
-    fields: Mapping[str, object] = field(default_factory=dict)
-    name: ClassVar[str] = "write-files"
-    _unconfirmed_hosts: list[str] = field(default_factory=list, init=False, compare=False, repr=False)
-
-    @property
-    def title(self) -> str:
-        if len(self.hosts) == 1:
-            return f"Write the files on {self.hosts[0]}"
-        return f"Write the files on {len(self.hosts)} hosts"
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        unconfirmed = self._unconfirmed_hosts
-        is_first_run = not unconfirmed
-        if is_first_run:
-            with coordinator.publisher.transaction():
-                for name in self.hosts:
-                    host = coordinator.records.require_host(name)
-                    coordinator.publisher.update_host(name, fields={**host.fields, **self.fields})
-            unconfirmed.extend(reversed(self.hosts))  # the loop below takes them from the end
-
-        # Every status report runs this, so it stops at the first host that is not ready instead of checking all.
-        while unconfirmed:
-            if blocker := host_health.not_converged(coordinator, unconfirmed[-1]):
-                return Wait(blocker)
-            unconfirmed.pop()
-        return DONE
+def _has_failed_node(coordinator: Coordinator, name: str) -> bool:
+    """Return whether the host's etcd member is down together with the container runtime, which it may need."""
+    return {"containerd", "etcd"} <= _failed_components(coordinator, name)
 
 
 @dataclass(frozen=True)
@@ -323,7 +320,5 @@ class RecordSettings(Phase):
             current = cluster_of(cluster, host)
             for name in self.components:
                 settings[name] = current.component(name)
-            for name in self.fields:
-                # The record of a host holds fields as JSON data.
-                fields[name] = json.loads(msgspec.json.encode(getattr(current, name)))
+            fields |= _current_fields(coordinator, host, self.fields)
         coordinator.publisher.update_host(host.name, settings=settings, fields=fields)

@@ -13,17 +13,15 @@ from functools import partial
 from typing import Literal, get_args
 
 import msgspec
-from kubefort.kubeadm.kubelet import for_host
-from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.operations.operation import ConfigureArguments, Loss
-from kubefort.model.settings.cluster import SETTINGS, Cluster, HostKubelet, NodePool
+from kubefort.model.settings.cluster import SETTINGS, Cluster, NodePool
 from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.checks import host_health
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.render import cluster_of, with_fields, with_settings
+from kubefort_coordinator.core.desired.render import with_fields, with_settings
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import (
     Admission,
@@ -41,7 +39,7 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
-from kubefort_coordinator.features.reconfigure import convert, evictions, node_pools, restart
+from kubefort_coordinator.features.reconfigure import evictions, node_pools
 from kubefort_coordinator.features.reconfigure.cert_sans import AddCertSANs, RemoveCertSANs
 from kubefort_coordinator.features.reconfigure.control_plane_taint import AdmitWorkloads, taint_writes
 from kubefort_coordinator.features.reconfigure.core_components import (
@@ -51,10 +49,11 @@ from kubefort_coordinator.features.reconfigure.core_components import (
     turned_off,
 )
 from kubefort_coordinator.features.reconfigure.effects import (
+    UNDER_PODS,
+    HostEffects,
     affected_components,
-    components_on,
+    is_same_on_hosts,
     requested,
-    restarted_by,
     restarts_on_host,
 )
 from kubefort_coordinator.features.reconfigure.etcd_quota import RaiseQuota, raised_quota
@@ -63,14 +62,10 @@ from kubefort_coordinator.features.reconfigure.host_settings import (
     Reconfigure,
     RecordSettings,
     RepairMembers,
-    RestartWithSettings,
-    WriteFiles,
 )
 from kubefort_coordinator.features.reconfigure.tunnel import HoldTunnel, ReleaseTunnel
 from kubefort_coordinator.features.reconfigure.validation import check_settings
 
-RESTART_ORDER = (*convert.ORDER, *BALANCERS, "kubelet")
-"""The order in which the components of one host restart."""
 MAX_NAMES_IN_TITLE = 20
 
 
@@ -79,10 +74,10 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
     members = coordinator.hosts.members()
     recorded = coordinator.records.require_bootstrapped_cluster().cluster
     unfinished = [host.name for host in members if _has_unfinished_change(host)]
-    new = with_fields(with_settings(recorded, arguments.components), arguments.fields)
+    new = with_fields(with_settings(recorded, arguments.components), _fields_that_change(arguments, "rollout"))
     arguments = node_pools.with_affected_hosts(arguments, coordinator)
     changes_single_hosts = bool(arguments.kubelets or arguments.host_pools)
-    restores_recorded_settings = bool(unfinished) and not changes_single_hosts and not restarted_by(recorded, new)
+    restores_recorded_settings = bool(unfinished) and not changes_single_hosts and is_same_on_hosts(recorded, new)
     if restores_recorded_settings:
         # Skip the health checks between hosts, because the bad settings may still be doing damage.
         open_gate = msgspec.structs.replace(arguments.gate, settle_s=0.0, ignored=get_args(GateName))
@@ -147,14 +142,8 @@ def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator,
 
 
 def _host_phases(arguments: ConfigureArguments, coordinator: Coordinator) -> list[Phase]:
-    """Return the phases that give the hosts the new settings. Hosts that only get files need no rollout."""
-    files_only_hosts = _hosts_that_only_get_files(arguments, coordinator)
-    excluded = set(files_only_hosts)
-    rollout_hosts = [name for name in arguments.hosts if name not in excluded]
-
-    planned = list(_rollout_phases(arguments, coordinator, rollout_hosts))
-    if files_only_hosts:
-        planned.append(WriteFiles(hosts=tuple(files_only_hosts), fields=arguments.fields))
+    """Return the phases that give the hosts the new settings."""
+    planned = list(_rollout_phases(arguments, coordinator))
     for name, change in node_pools.split_node_changes(arguments, coordinator).after_rollout.items():
         planned.append(LabelNode(name, change))
     return planned
@@ -193,13 +182,19 @@ def _completion_phases(arguments: ConfigureArguments, *, is_repair: bool) -> lis
     return planned
 
 
-def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hosts: list[str]) -> tuple[Phase, ...]:
-    """Return the rollout over those of `hosts` that the change applies to."""
-    changing_hosts = [name for name in hosts if _applies_to_host(arguments, coordinator, name)]
+def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
+    """Return the rollout over the hosts that the change applies to."""
+    effects = HostEffects(arguments, coordinator)
+    changing_hosts = [name for name in arguments.hosts if effects.applies_to(name)]
     batches = rollout.batches(arguments, coordinator, changing_hosts)
     affected = affected_components(arguments)
-    restart_requests = coordinator.records.require_cluster().restarts
     pools = node_pools.wanted_pools(arguments, coordinator)
+    change = partial(
+        Reconfigure, fields=arguments.fields, components=arguments.components, kubelets=arguments.kubelets, pools=pools
+    )
+
+    def has_change(name: str) -> bool:
+        return not change().changes(coordinator, coordinator.records.require_host(name))
 
     before: list[Phase] = []
     if batches and "etcd" in affected and len(coordinator.hosts.control_planes("etcd")) > 1:
@@ -207,57 +202,16 @@ def _rollout_phases(arguments: ConfigureArguments, coordinator: Coordinator, hos
     return rollout.phases(
         arguments,
         coordinator,
-        partial(_batch_phases, arguments, coordinator, restart_requests, pools),
+        lambda batch: [change(hosts=batch)],
         order=batches,
         restarts=affected,
-        affects_pods=bool(arguments.kubelets or pools),
-        done=partial(_needs_no_restart, arguments, coordinator, pools),
+        affects_pods=bool(arguments.kubelets or pools) or not UNDER_PODS.isdisjoint(arguments.fields),
+        done=has_change,
+        stays_up=partial(_needs_no_restart, arguments, coordinator, pools),
+        step_checks_pods=True,
+        is_gentle=all(effects.is_gentle(name) for name in changing_hosts),
         before=before,
     )
-
-
-def _batch_phases(
-    arguments: ConfigureArguments,
-    coordinator: Coordinator,
-    restart_requests: Mapping[str, str],
-    pools: Mapping[str, NodePool | None],
-    batch: rollout.Batch,
-) -> list[Phase]:
-    """Return the phases that change one batch. If only component settings change, one component restarts at a time.
-
-    `restart_requests` maps each component to the time at which `begin` requested its restart. `pools` has the
-    new pool of each host whose pool changes.
-    """
-    components = arguments.components
-    if arguments.fields or arguments.kubelets or pools:
-        return [
-            Reconfigure(
-                hosts=batch, fields=arguments.fields, components=components, kubelets=arguments.kubelets, pools=pools
-            )
-        ]
-
-    planned: list[Phase] = []
-    for component in RESTART_ORDER:
-        if component not in components:
-            continue
-        hosts = tuple(name for name in batch if component in components_on(coordinator, name))
-        if hosts:
-            planned.append(
-                RestartWithSettings(
-                    hosts=hosts,
-                    component=component,
-                    requested_at=restart_requests.get(component, ""),
-                    settings=components[component],
-                )
-            )
-    return planned
-
-
-def _applies_to_host(arguments: ConfigureArguments, coordinator: Coordinator, name: str) -> bool:
-    """Return whether the change includes cluster fields, the host's kubelet or pool, or a component that it runs."""
-    if arguments.fields or name in arguments.kubelets or name in arguments.host_pools:
-        return True
-    return not components_on(coordinator, name).isdisjoint(arguments.components)
 
 
 def _needs_no_restart(
@@ -270,38 +224,6 @@ def _needs_no_restart(
     if name in pools and pools[name] != host.pool:
         return False
     return not restarts_on_host(coordinator, host, arguments.components, arguments.fields)
-
-
-def _hosts_that_only_get_files(arguments: ConfigureArguments, coordinator: Coordinator) -> list[str]:
-    """Return the hosts, in order, on which the change only writes files that none of their components uses."""
-    if arguments.fields.keys() != {"files"} or arguments.components:
-        return []
-    cluster = coordinator.records.require_cluster().cluster
-
-    def users_of_changed_files(settings: Cluster) -> set[str]:
-        """Return the components that use a file that changes."""
-        return restarted_by(settings, with_fields(settings, arguments.fields))
-
-    cluster_wide_file_users = users_of_changed_files(cluster)
-    files_only_hosts = []
-    for name in arguments.hosts:
-        if name in arguments.skipped or name in arguments.kubelets or name in arguments.host_pools:
-            continue
-        host = coordinator.records.require_host(name)
-        file_users = set(cluster_wide_file_users)
-        has_own_kubelet_settings = host.kubelet != HostKubelet() or host.pool is not None
-        if _has_unfinished_change(host) or has_own_kubelet_settings:
-            # The host's settings differ from the cluster's, so other components may use the files there.
-            inherited = cluster_of(cluster, host)
-            if host.pool is not None:
-                # The pool's own files do not change.
-                inherited = for_host(inherited, host.pool.own_kubelet)
-            file_users |= users_of_changed_files(for_host(inherited, host.kubelet))
-        needs_restart = bool(file_users) and not file_users.isdisjoint(components_on(coordinator, name))
-        is_being_changed = host.attempt is not None
-        if not needs_restart and not is_being_changed:
-            files_only_hosts.append(name)
-    return files_only_hosts
 
 
 def _may_change_kubeadm_config(arguments: ConfigureArguments) -> bool:
@@ -378,10 +300,9 @@ def _with_rollout_fields_only(arguments: ConfigureArguments) -> ConfigureArgumen
 
 
 def begin(arguments: ConfigureArguments, coordinator: Coordinator) -> None:
-    """Record the restart requests, and the fields that need no rollout. Fails if a file has not been uploaded."""
+    """Record the fields that need no rollout. Fails if a file has not been uploaded."""
     cluster = coordinator.records.require_cluster().cluster
     stored_files.require(coordinator, node_pools.with_new_pools(arguments, with_fields(cluster, arguments.fields)))
-    restart.request_restart(coordinator, *arguments.components)
     immediate_fields = _fields_that_change(arguments, "at-once")
     if immediate_fields:
         coordinator.publisher.update_cluster(cluster=with_fields(cluster, immediate_fields))

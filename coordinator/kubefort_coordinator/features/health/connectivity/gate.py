@@ -118,7 +118,7 @@ class CheckConnectivity(BatchPhase):
         if now < progress.next_check_at:
             return Wait(progress.waiting_for, progress.next_check_at - now)
         worked = {name: steps for name, steps in _running_rollout(coordinator).worked.items() if name in self.hosts}
-        waiting_for = await _check_and_release(coordinator, worked)
+        waiting_for = await check_and_release(coordinator, worked)
         if not waiting_for:
             return DONE
 
@@ -155,12 +155,12 @@ async def release_in_batch(coordinator: Coordinator, name: str) -> str | None:
             break
     if len(worked_in_batch) <= 1 or not coordinator.records.require_host(name).cordon:
         return None
-    waiting_for = await _check_and_release(coordinator, {name: worked_in_batch[name]})
+    waiting_for = await check_and_release(coordinator, {name: worked_in_batch[name]})
     waited_s = coordinator.timers.elapsed("pods-work", name, active=bool(waiting_for))
     return waiting_for if waited_s < IN_BATCH_S else None
 
 
-async def _check_and_release(coordinator: Coordinator, worked: Mapping[str, tuple[Step, ...]]) -> str | None:
+async def check_and_release(coordinator: Coordinator, worked: Mapping[str, tuple[Step, ...]]) -> str | None:
     """Uncordon each host whose steps that `worked` work again. Return the first thing to wait for, or None."""
     names = [name for name, steps in worked.items() if steps]
     results = await check.run(coordinator, names, check.OPERATION) if names else {}

@@ -1,6 +1,5 @@
 """Rolling out `files`, `registries` and `proxy`, with real streams and fake etcd and API servers."""
 
-import asyncio
 import json
 from typing import Any
 
@@ -110,31 +109,28 @@ def phases(running: Running) -> list[tuple[str, str]]:
     return [(phase.name, phase.host) for phase in last.state.phases]
 
 
-async def test_file_that_no_component_uses_goes_to_all_hosts_at_once(running: Running) -> None:
+def turns(*names: str) -> list[tuple[str, str]]:
+    """Return the phases of a change of files that goes to these hosts, one at a time."""
+    planned = [("record-health", ""), ("repair-members", "")]
+    for name in names:
+        planned += [("record-connectivity", name), ("reconfigure", name), ("gate", "")]
+    return [*planned, ("record-settings", "")]
+
+
+async def test_file_that_no_component_uses_passes_the_checks_and_restarts_nothing(running: Running) -> None:
     await running.bootstrap()
     world, spec = running.world, running.world.coordinator.publisher.spec
     before = {host.name: spec(host.name).generation for host in world.hosts}
-    await world.host_named("cp-1").stop()
-    applying = asyncio.create_task(apply(running, b"SECRET-1", files=[MOTD]))
-    await world.until(lambda: all(host.specs[-1].cluster.files for host in world.hosts[1:]))
-    assert world.coordinator.records.operations()[-1].state.status == "running", "cp-1 has not confirmed the file"
-    world.host_named("cp-1").start()
-    await applying
-    assert phases(running) == [("write-files", ""), ("record-settings", "")]
+    await apply(running, b"SECRET-1", files=[MOTD])
+    assert phases(running) == turns(*CONTROL_PLANES, "w-1")
     assert {name: spec(name).generation - 1 for name in before} == before
     assert [spec(name).restarts for name in before] == [{}] * 4
 
 
-async def test_only_hosts_that_restart_a_component_for_a_file_take_turns(running: Running) -> None:
+async def test_only_hosts_that_get_a_file_take_turns(running: Running) -> None:
     await running.bootstrap()
     await apply(running, b"SECRET-1", **AUDIT)
     await apply(running, b"SECRET-2", **AUDIT)
-    gate = ("gate", "")
-    planes = [
-        ("record-health", ""),
-        ("repair-members", ""),
-        *(each for name in CONTROL_PLANES for each in (("reconfigure", name), gate)),
-    ]
-    assert phases(running) == [*planes, ("write-files", ""), ("record-settings", "")]
+    assert phases(running) == turns(*CONTROL_PLANES)
     await apply(running, b"SECRET-3", files=[{**MOTD, "components": ["kubelet"]}, {"path": POLICY, "source": "file"}])
-    assert phases(running) == [*planes, ("reconfigure", "w-1"), gate, ("record-settings", "")]
+    assert phases(running) == turns(*CONTROL_PLANES, "w-1")

@@ -63,7 +63,7 @@ async def test_kubelet_settings_reach_workers(running: Running) -> None:
         (await running.start("configure", ConfigureArguments(components={"kubelet": VERBOSE}, gate=QUICK_GATE))).id
     )
     assert ended.status == "succeeded"
-    assert [phase.host for phase in ended.phases if phase.name == "restart"] == [*ALL]
+    assert [phase.host for phase in ended.phases if phase.name == "reconfigure"] == [*ALL]
     assert flags(running, "kubelet", ALL) == ["4"] * 4
 
 

@@ -51,7 +51,7 @@ def break_nodes_when_changed(running: Running, name: str) -> None:
     publisher.update_host = spy  # type: ignore[method-assign,assignment]
 
 
-async def test_workers_change_in_a_batch_of_which_only_the_failed_one_is_reverted(
+async def test_workers_change_in_a_batch_that_is_reverted_as_a_whole(
     running: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(startup, "CRASH_LOOP_S", 0.0)
@@ -60,16 +60,19 @@ async def test_workers_change_in_a_batch_of_which_only_the_failed_one_is_reverte
     async with reporting(running.world):
         state = await apply(running, {"maxPods": 50}, max_unavailable="100%")
     names = [each.name for each in state.phases]
-    batch = ["record-connectivity", "reconfigure", "check-connectivity", "gate"]
-    assert names[:11] == ["try-writes", "record-health", *batch, *batch, "record-settings"]
-    assert (state.status, LAST_LINE in state.error, max_pods(running)) == ("paused", True, [50, None, 50])
+    batch = ["record-connectivity", "reconfigure", "gate"]
+    assert names[:9] == ["try-writes", "record-health", *batch, *batch, "record-settings"]
+    assert (state.status, LAST_LINE in state.error, max_pods(running)) == ("paused", True, [50, None, None])
+    assert state.error.startswith("w-1"), "the host with the cause is first"
 
 
 @pytest.mark.parametrize("corrected", [{}, {"maxPods": 50}])
-async def test_a_gate_stops_a_bad_setting_but_not_its_correction(running: Running, corrected: dict[str, int]) -> None:
+async def test_the_pod_check_stops_a_bad_setting_but_not_its_correction(
+    running: Running, corrected: dict[str, int]
+) -> None:
     await cluster(running)
     break_nodes_when_changed(running, "w-1")
-    assert ((await apply(running, {"maxPods": 1})).status, max_pods(running)) == ("paused", [1, 1, None])
+    assert ((await apply(running, {"maxPods": 1})).status, max_pods(running)) == ("paused", [1, None, None])
     assert (await apply(running, corrected)).status == "succeeded"
     assert max_pods(running) == [corrected.get("maxPods")] * 3
 

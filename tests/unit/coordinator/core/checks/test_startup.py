@@ -5,7 +5,8 @@ from collections.abc import Callable
 import pytest
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus, Pending
-from kubefort_coordinator.core.checks.startup import STALLED_S, StartupWatch
+from kubefort_coordinator.core.checks import startup
+from kubefort_coordinator.core.checks.startup import STALLED_S, StabilityWatch, StartupWatch
 
 Reports = Callable[[int], NodeStatus | None]
 BACKOFF = (1, 12, 35, 80, 160, 320)
@@ -74,3 +75,47 @@ def test_time_in_which_the_health_is_unknown_does_not_count() -> None:
     slow = status(Condition("etcd", False, "no response", unknown=True), down("kube-apiserver"))
     assert verdict(lambda now: slow, 1000) is None
     assert verdict(lambda now: slow if now < 500 else status(down("etcd")), 1000) == (500 + STALLED_S, "etcd")
+
+
+def up(process: str) -> NodeStatus:
+    return status(Condition("kubelet", True, process=process))
+
+
+def stable_at(watch: StabilityWatch, reports: Callable[[int], NodeStatus]) -> int | None:
+    """Return the first second at which the host counts as healthy."""
+    for now in range(60):
+        watch.observe(reports(now), now)
+        if reports(now).healthy and not watch.unproven(now):
+            return now
+    return None
+
+
+@pytest.mark.parametrize(
+    ("reports", "expected"),
+    [
+        (lambda now: up("old"), 0),
+        (lambda now: up("new"), 5),
+        (lambda now: up("first" if now < 3 else "second"), 8),
+        (lambda now: status(down("kubelet")) if now == 3 else up("new"), 9),
+        (lambda now: up(str(now // 2)), None),
+        (lambda now: up(""), 13),  # an agent that identifies no process probes every ten seconds
+    ],
+)
+def test_only_the_same_process_proves_healthy(
+    monkeypatch: pytest.MonkeyPatch, reports: Callable[[int], NodeStatus], expected: int | None
+) -> None:
+    monkeypatch.setattr(startup, "STABLE_S", 5.0)
+    assert stable_at(StabilityWatch.before_change(up("old")), reports) == expected
+
+
+@pytest.mark.parametrize(("has_log", "expected"), [(True, 6), (False, 60)])
+def test_component_that_exits_after_each_healthy_moment_fails(
+    monkeypatch: pytest.MonkeyPatch, has_log: bool, expected: int
+) -> None:
+    monkeypatch.setattr(startup, "STABLE_S", 5.0)
+    watch = StabilityWatch()
+    for now in range(100):
+        watch.observe(status(down("kubelet")) if has_log and now % 2 else up(str(now // 2)), now)
+        if watch.failure(now):
+            break
+    assert now == expected
