@@ -110,7 +110,7 @@ def test_apply_finishes_after_kfctl_is_killed(operator: Operator) -> None:
     with BackgroundCommand(operator.first, "kfctl", "apply", "-f", "/root/changed.yaml") as applying:
         applying.wait_for("Convert kube-controller-manager", 120)
         applying.signal("KILL")
-        assert "Restart kube-scheduler" not in applying.wait()[1], "kfctl was killed during the first operation"
+        assert "Apply the new settings" not in applying.wait()[1], "kfctl was killed during the first operation"
     succeeded = {"convert": "succeeded", "configure": "succeeded"}
     operator.retry("both operations have succeeded", lambda: statuses() == succeeded, 600)
     assert active_modes(operator.first, "kube-controller-manager") == ["systemd"]

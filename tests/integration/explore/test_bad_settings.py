@@ -83,10 +83,12 @@ def assert_repaired_by(simulation: Simulation, old: dict[str, Any]) -> None:
 
 def test_kubelet_that_is_healthy_between_its_exits_is_reverted_with_its_error(simulation: Simulation) -> None:
     apply(simulation, GREEDY_KUBELET)
+    simulation.loop.exact = True
     assert len(harmed_until_pause(simulation, lambda host: host.reserves_too_much)) == 1
     paused = rollout(simulation)
     assert KUBELET_ERROR in paused.error
     assert paused.ended - paused.created < 45
+    simulation.loop.exact = False
     assert planned_operations(simulation, OLD) == []
     assert_repaired_by(simulation, OLD)
 

@@ -67,5 +67,5 @@ def test_file_that_no_worker_gets_leaves_them_out(coordinator: Coordinator) -> N
 
 def test_batches_grow_from_one_host_again_after_a_failure(coordinator: Coordinator) -> None:
     fields = {"files": [MOTD]}
-    split = Split(step=changes(coordinator, fields=fields)[5].title, failed=True)
+    split = Split(step=changes(coordinator, fields=fields)[5].title, first=(), failed=True)
     assert sizes(coordinator, fields=fields, splits=(split,))[3:] == [1, 6, 1, 6, 56, 427]
