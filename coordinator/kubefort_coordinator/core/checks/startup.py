@@ -31,7 +31,7 @@ START_ORDER = ("containerd", "kubelet", "etcd", "kube-apiserver")
 
 
 class ChangeVerdict(NamedTuple):
-    """The state of a host or its pods after a change or a revert. Both fields are None if all is well.
+    """The state of a host or its pods after a change or a revert. Both fields are None on success.
 
     Attributes:
         wait: What is still missing.

@@ -261,7 +261,7 @@ class ChangeHosts(BatchPhase):
                 previous_values = {}  # they are not known to work, so there is nothing to revert to
             else:
                 previous_values = {key: msgspec.to_builtins(getattr(host, key)) for key in changes}
-                if earlier:  # it was aborted before it had proved healthy, so a revert goes back further
+                if earlier:  # it was aborted before it had proved healthy, so a revert undoes it too
                     previous_values |= earlier.previous
             changes["attempt"] = Attempt(self.change_id, previous_values)
         coordinator.publisher.update_host(host.name, **changes)
