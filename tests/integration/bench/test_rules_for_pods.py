@@ -13,7 +13,7 @@ from kubefort_coordinator.features.reboot import schedule
 
 from tests.bench import busy
 from tests.bench.busy_api import Key, key_of
-from tests.bench.busy_cluster import STOP_S
+from tests.bench.busy_cluster import STOP_S, TYPO
 from tests.bench.busy_site import Site, with_workers
 from tests.explore.kubernetes import Object, merged
 
@@ -440,6 +440,141 @@ def test_scaling_neither_resets_a_soak_nor_stops_it(site: Site) -> None:
     site.until(lambda: not site.is_at("gate", "w002"))
     assert site.simulation.loop.now - began < 620
     assert site.end().status == "succeeded"
+
+
+# An owner's update
+
+
+def deploy_daemon_set(site: Site) -> Key:
+    metadata = {"name": "logs", "namespace": "team-0"}
+    labels = {"app": "logs"}
+    pod_spec = {"containers": [{"name": "app", "command": ["serve"]}], "tolerations": [{"operator": "Exists"}]}
+    template = {"metadata": {"labels": labels}, "spec": pod_spec}
+    spec = {"selector": {"matchLabels": labels}, "template": template, "updateStrategy": {"type": "RollingUpdate"}}
+    site.cluster.put("daemonsets", {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec})
+    site.cluster.reconcile()
+    site.simulation.loop.run_for(60.0)
+    return ("team-0", "logs")
+
+
+def update(site: Site, resource: str, key: Key, command: str = "serve") -> None:
+    containers = [{"name": "app", "image": "registry.example/app:new", "command": [command]}]
+    site.change(resource, key, {"spec": {"template": {"spec": {"containers": containers}}}})
+
+
+def test_a_daemon_set_whose_update_was_stuck_before_stops_a_reboot_after_one_worker() -> None:
+    with with_workers(10) as site:
+        key = deploy_daemon_set(site)
+        update(site, "daemonsets", key)
+
+        def updated_pods() -> list[Object]:
+            return [pod for pod in site.pods(key) if "image" in pod["spec"]["containers"][0]]
+
+        site.until(lambda: len(updated_pods()) == len(site.cluster.all("nodes")) - 1)
+        (starting,) = [pod for pod in updated_pods() if pod["status"]["phase"] == "Pending"]
+        stuck_on = starting["spec"]["nodeName"]
+        site.crash_pods(key, stuck_on)
+        site.simulation.loop.run_for(600.0)
+
+        workers = [f"w{number:03}" for number in range(1, 11)]
+        workers.sort(key=lambda name: name == stuck_on)
+        site.simulation.command(*REBOOT, *workers, *SHORT, f"--canary={workers[0]}")
+        site.until(site.cordoned)
+        site.crash_pods(key, workers[0])
+        assert (site.end().status, rebooted(site)) == ("paused", workers[:1])
+        assert "DaemonSet team-0/logs" in site.state.error
+
+
+@pytest.mark.parametrize("resource", ["deployments", "statefulsets"])
+def test_replicas_whose_update_was_stuck_before_stop_a_reboot(site: Site, resource: str) -> None:
+    key = site.deploy(6, is_stateful=resource == "statefulsets")
+    update(site, resource, key, TYPO if resource == "deployments" else "serve")
+    if resource == "statefulsets":
+        site.until(lambda: sum(pod["spec"]["containers"][0]["image"].endswith(":new") for pod in site.pods(key)) == 5)
+        (starting,) = [pod for pod in site.pods(key) if pod["status"]["phase"] == "Pending"]
+        site.change(
+            "pods",
+            key_of(starting),
+            {"spec": {"containers": [{**starting["spec"]["containers"][0], "command": [TYPO]}]}},
+        )
+    site.simulation.loop.run_for(600.0)
+    known = {pod["metadata"]["uid"] for pod in site.pods(key)}
+    site.simulation.command(*REBOOT, *WORKERS, *SHORT)
+    while site.state.status == "running":  # no replacement becomes ready
+        for pod in site.pods(key):
+            if pod["metadata"]["uid"] not in known:
+                container = {**pod["spec"]["containers"][0], "command": [TYPO]}
+                site.change("pods", key_of(pod), {"spec": {"containers": [container]}})
+        site.simulation.loop.run_for(5.0)
+    assert (site.state.status, len(rebooted(site))) == ("paused", 1)
+
+
+@pytest.mark.parametrize(("head_start_s", "command"), [(50.0, "serve"), (0.0, "serve"), (0.0, TYPO)])
+def test_an_update_that_progresses_or_begins_stops_no_reboot(site: Site, head_start_s: float, command: str) -> None:
+    key = deploy_daemon_set(site)
+    if head_start_s:
+        update(site, "daemonsets", key, command)
+        site.simulation.loop.run_for(head_start_s)
+    site.simulation.command(*REBOOT, *WORKERS, *SHORT)
+    if not head_start_s:
+        site.until(site.cordoned)
+        update(site, "daemonsets", key, command)
+    assert (site.end().status, site.state.error) == ("succeeded", "")
+
+
+# The last hosts
+
+
+@pytest.mark.parametrize("command", [UPGRADE, (*REBOOT, *WORKERS)])
+def test_a_daemon_pod_that_fails_soon_on_the_last_worker_pauses_the_rollout(
+    site: Site, command: tuple[str, ...]
+) -> None:
+    key = deploy_daemon_set(site)
+    site.simulation.command(*command, *SHORT)
+    site.until(lambda: "w003" in site.cordoned())
+    crash_on(site, key, lambda node: node == "w003")
+    site.cluster.exit_container(site.pods(key, "w003")[0])
+    stopped = site.end()
+    assert (stopped.status, "DaemonSet team-0/logs" in stopped.error) == ("paused", True)
+
+    assert site.end("operation", "resume", stopped.id).status == "paused"
+    site.cluster.crashes = lambda pod: False
+    assert site.end("operation", "resume", stopped.id).status == "succeeded"
+
+
+def test_a_daemon_pod_that_kept_running_has_as_long_on_the_last_worker_as_on_the_first(site: Site) -> None:
+    key = deploy_daemon_set(site)
+    site.deploy(1, on="w002")
+    site.simulation.command(*UPGRADE, *SHORT)
+    site.until(lambda: len(upgraded_workers(site)) == len(WORKERS))
+    site.simulation.loop.run_for(20.0)
+    site.crash_pods(key, site.events("Cordoned")[-1][1])
+    assert site.end().status == "paused"
+
+
+@pytest.mark.parametrize(
+    ("command", "restarts_pod", "wait_s"),
+    [
+        ((*REBOOT, "w003"), True, 30),
+        ((*REBOOT, "w003", "--min-pod-uptime=5m", "--gate-timeout=1m"), True, 300),
+        ((*REBOOT, "w003", "--min-pod-uptime=0"), True, 0),
+        ((*REBOOT, "w003", "--ignore-workloads=team-0"), True, 0),
+        (UPGRADE, False, 0),
+        (("restart", "kubelet", "--host=w003"), False, 0),
+    ],
+)
+def test_the_end_waits_only_if_the_rollout_has_restarted_a_pod(
+    site: Site, command: tuple[str, ...], restarts_pod: bool, wait_s: int
+) -> None:
+    key = deploy_daemon_set(site)
+    site.simulation.command(*command)
+    if restarts_pod:
+        site.until(site.cordoned)
+        site.cluster.exit_container(site.pods(key, "w003")[0], restart_after_s=1.0)
+    ended = site.end()
+    final_gate = [phase for phase in ended.phases if phase.name == "gate"][-1]
+    assert ended.status == "succeeded"
+    assert wait_s <= final_gate.ended - final_gate.started < wait_s + 10
 
 
 # Refused writes, and deadlines

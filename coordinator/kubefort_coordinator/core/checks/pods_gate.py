@@ -148,7 +148,7 @@ async def record(
     # A host that is changed again counts as changed only after this batch.
     changed = {host: restarts for host, restarts in workload_baseline.changed.items() if host not in batch}
     with coordinator.records.transaction():
-        BATCH_BASELINES.put(coordinator.records, health.count_pods(view, next_batch, now))
+        BATCH_BASELINES.put(coordinator.records, health.count_pods(view, next_batch, now, workload_baseline))
         BASELINE_TABLE.put(coordinator.records, replace(workload_baseline, changed=changed))
 
 

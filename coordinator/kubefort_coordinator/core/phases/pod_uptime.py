@@ -1,6 +1,8 @@
-"""Hold a drained host until the pods that moved to the first changed host of its role have run for a while.
+"""The uptime check: pods must run for a while on the first and on the last changed hosts of a rollout that drains.
 
-That host was empty when its gate passed, so the pods of the next drain are the first evidence that it can run pods.
+The first host of a role was empty when its gate passed, so the pods of the next drain are the first evidence that it
+can run pods. The check holds that drained host. A fault on a later host holds a later gate, except on the last hosts,
+so the check also holds the final gate.
 """
 
 import asyncio
@@ -22,7 +24,7 @@ from kubefort_coordinator.core.engine.phase import Paused
 from kubefort_coordinator.core.rules import batches, health, reader
 from kubefort_coordinator.core.rules.health import WorkloadBaseline
 from kubefort_coordinator.core.rules.placement import Placement
-from kubefort_coordinator.core.rules.view import View
+from kubefort_coordinator.core.rules.view import PodView, View
 
 POLL_INTERVAL_S = 1.0
 POLL_REST_FACTOR = 2
@@ -109,6 +111,38 @@ async def wait(coordinator: Coordinator, name: str, settings: DrainSettings) -> 
     return None
 
 
+async def last_batch_blocker(coordinator: Coordinator, view: View, watch: pods_gate.UptimeWatch) -> str | None:
+    """Return what the final gate waits for until the pods on the last changed hosts have run for a while, or None."""
+    gate = pods_gate.settings(coordinator)
+    baseline = pods_gate.baseline(coordinator)
+    if baseline is None or gate.min_pod_uptime_s == 0:
+        return None
+    baseline = health.without_failing(view, baseline, coordinator.clock())
+    last_batch = pods_gate.batch_baseline(coordinator)
+    pods = health.pods_of_last_batch(health.without_ignored(view, gate), baseline, last_batch)
+    settings = pods_gate.drain_settings(coordinator)
+    verdict = await _judge(coordinator, view, baseline, pods, watch=watch, settings=settings)
+    return next(iter(verdict.waits.values()), None)
+
+
+async def _judge(
+    coordinator: Coordinator,
+    view: View,
+    baseline: WorkloadBaseline,
+    pods: Sequence[PodView],
+    *,
+    watch: pods_gate.UptimeWatch,
+    settings: DrainSettings,
+) -> health.UptimeVerdict:
+    """Note in `watch` which of the `pods` are ready, and return whether they have run for long enough."""
+    if settings.answered:  # the operator has seen the state of these workloads, and accepts that they are down
+        pods = [pod for pod in pods if str(pod.workload) not in settings.downtime]
+    changeable_owners = [pod.owner for pod in pods if health.can_change(pod.owner)]
+    view = await reader.with_owners(coordinator.kubernetes(), view, changeable_owners)
+    uptimes = watch.observe(pods, coordinator.monotonic())
+    return health.judge_uptimes(view, baseline, pods, uptimes, pods_gate.settings(coordinator))
+
+
 def _pods_yet_to_move(coordinator: Coordinator, check: UptimeCheck, name: str, gate: GateSettings) -> str | None:
     """Return what to wait for while pods may still move to a changed host, or None."""
     drained_s = coordinator.timers.elapsed("moved-pods", name)
@@ -175,12 +209,7 @@ async def _update_check(
 
     baseline = health.without_failing(view, baseline, coordinator.clock())
     moved = health.moved_pods(health.without_ignored(view, gate), baseline, hosts)
-    if settings.answered:  # the operator has seen the state of these workloads, and accepts that they are down
-        moved = [pod for pod in moved if str(pod.workload) not in settings.downtime]
-    changeable_owners = [pod.owner for pod in moved if health.can_change(pod.owner)]
-    view = await reader.with_owners(api, view, changeable_owners)
-    uptimes = check.uptimes.observe(moved, coordinator.monotonic())
-    check.verdict = health.judge_uptimes(view, baseline, moved, uptimes, gate)
+    check.verdict = await _judge(coordinator, view, baseline, moved, watch=check.uptimes, settings=settings)
     kept_uids = {uid for uids in check.kept.values() for uid in uids}
     check.under_way = health.pods_under_way(view, baseline, batch_baseline, kept_uids)
     check.undrained = health.undrained_hosts(view, baseline, batch_baseline, kept_uids)

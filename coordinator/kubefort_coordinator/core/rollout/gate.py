@@ -211,6 +211,8 @@ class GateState:
         healthy_since: When the soak began; None while the cluster is unhealthy.
         last_healthy: When a poll last found the cluster healthy; minus infinity if never.
         requests: The API servers' request counters at `healthy_since`.
+        uptimes: For how long the pods on the last changed hosts have been ready. Only a final gate measures that.
+        extra_timeout_s: The time that the uptime check adds to the timeout, once it has held the gate.
     """
 
     timeout_began: float | None = None
@@ -222,6 +224,8 @@ class GateState:
     healthy_since: float | None = None
     last_healthy: float = -math.inf
     requests: dict[str, Requests] = field(default_factory=dict)
+    uptimes: pods_gate.UptimeWatch = field(default_factory=pods_gate.UptimeWatch)
+    extra_timeout_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -233,7 +237,8 @@ class HealthGate(Phase):
         tolerant: Compare with what RecordProblems found, and not with the baseline of CheckCluster.
         uncordon: First release `hosts` if they are still cordoned since a pause. Pods may be waiting for them.
         next_batch: If none of its hosts needs a change, the gate does not wait. It is empty for a final gate.
-        reports_spread: At the end, name the workloads that the drains have left on one node.
+        reports_spread: It is the final gate of a rollout that drains. It runs the uptime check on the last hosts, and
+            names the workloads that the drains have left on one node.
     """
 
     hosts: tuple[str, ...] = ()
@@ -327,10 +332,11 @@ class HealthGate(Phase):
         watch = self.watch
         if watch.timeout_began is None or watch.healthy_since is not None:
             return False
+        timeout_s = self.settings.timeout_s + watch.extra_timeout_s
         unhealthy_s = now - max(watch.timeout_began, watch.last_healthy)
         # A cluster that is healthy now and then, but never for a whole soak, times out too.
-        keeps_failing = now - watch.timeout_began >= self.settings.timeout_s + self.settings.settle_s
-        return unhealthy_s >= self.settings.timeout_s or keeps_failing
+        keeps_failing = now - watch.timeout_began >= timeout_s + self.settings.settle_s
+        return unhealthy_s >= timeout_s or keeps_failing
 
     async def _open(self, coordinator: Coordinator) -> Done:
         """Let the next batch begin, or end the rollout."""
@@ -437,17 +443,29 @@ class HealthGate(Phase):
         watch.view = await reader.read_pods(coordinator.kubernetes())
         waits_by_workload = await pods_gate.waits(coordinator, watch.view, self.hosts)
         waits = list(waits_by_workload.values())
+        # Also while other pods hold the gate, so that the check sees each time that a pod is not ready.
+        uptime_wait = await self._uptime_blocker(coordinator, watch.view)
         if not waits:
             is_soaking = watch.healthy_since is not None
             if not is_soaking:  # the pods have just recovered
                 pods_gate.note_recovered(coordinator, watch.view)
-            return None
+            return uptime_wait
         if watch.fewest_workloads is None:
             watch.fewest_workloads = len(waits)
         elif len(waits) < watch.fewest_workloads:
             watch.fewest_workloads = len(waits)
             watch.timeout_began = coordinator.monotonic()
         return "; ".join(first_lines(waits, NAMED_WORKLOADS))
+
+    async def _uptime_blocker(self, coordinator: Coordinator, view: View) -> str | None:
+        """Return which pod on the last changed hosts has yet to run for long enough, or None."""
+        is_soaking = self.watch.healthy_since is not None  # the check has passed, and a later pod must not undo that
+        if not self.reports_spread or is_soaking:
+            return None
+        wait = await pod_uptime.last_batch_blocker(coordinator, view, self.watch.uptimes)
+        if wait:
+            self.watch.extra_timeout_s = self.settings.min_pod_uptime_s
+        return wait
 
     async def _command_blocker(self, coordinator: Coordinator) -> str | None:
         """Run the operator's command. It approves particular hosts, so those are chosen first."""

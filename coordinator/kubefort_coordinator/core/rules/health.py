@@ -2,7 +2,7 @@
 
     missing      Controllers have as many ready pods again as before the batch.
     restarting   No pod of a stable workload keeps restarting on a changed host.
-    uptime       The pods that moved to the first changed host have run for a while.
+    uptime       The pods that moved to the first changed host have run for a while, and so have those on the last.
 
 A pod is "at stake" if the rollout can affect it. PodCounts has their number for one controller.
 
@@ -31,6 +31,8 @@ MAX_COUNTS_BYTES = 768 * 1024
 """A record must be smaller than the largest request to etcd. This holds about 5,000 controllers."""
 MAX_WORKLOADS = 10_000
 """The most controllers that a baseline lists as stable, and the most workloads that it lists as spread."""
+MAX_UPDATES = 1000
+"""The most unfinished updates that a baseline lists."""
 MAX_BOOT_ENTRIES = 10_000
 """The most hosts and pods in WorkloadBaseline.changed."""
 REPEATED = 2
@@ -54,6 +56,7 @@ class PodCounts(Document, frozen=True, array_like=True):
         newest: When its newest pod was created. A later one is a replacement, so it is at stake too.
         spec_hash: See `owners.spec_hash`; "" if changes do not matter or are unknown.
         unready: The number of its other pods, which the rollout does not answer for.
+        updated: The number that an update from before the rollout had replaced. They excuse no new failure.
     """
 
     owner: PodOwner
@@ -65,6 +68,7 @@ class PodCounts(Document, frozen=True, array_like=True):
     keeps_running: bool
     spec_hash: str = ""
     unready: int = 0
+    updated: int = 0
 
 
 class BatchBaseline(Document, frozen=True):
@@ -76,6 +80,7 @@ class BatchBaseline(Document, frozen=True):
         visited: The hosts of all batches, including this one.
         everywhere: All pods are at stake, because the batch is a control-plane host or has canaries.
         is_rollback: The hosts that have not been visited may be what breaks pods.
+        restarts: Host of the batch -> the restarts so far of the pods that no drain evicts, if there were any.
     """
 
     kind: str
@@ -84,6 +89,14 @@ class BatchBaseline(Document, frozen=True):
     visited: tuple[str, ...] = ()
     everywhere: bool = False
     is_rollback: bool = False
+    restarts: dict[str, int] = {}
+
+
+class UnfinishedUpdate(Document, frozen=True, array_like=True):
+    """A user's rolling update when a rollout began: the controller's `spec_hash`, and how many pods it had replaced."""
+
+    spec_hash: str
+    updated: int
 
 
 class WorkloadBaseline(Document, frozen=True):
@@ -96,6 +109,7 @@ class WorkloadBaseline(Document, frozen=True):
         newest: When the newest pod was created.
         changed: Changed host -> pod UID -> its restarts when the host had booted; None while it still boots.
         proven: The roles of which a changed host has passed the uptime check.
+        updating: Controller -> its rolling update, for those that were in the middle of one.
     """
 
     kind: str
@@ -104,6 +118,7 @@ class WorkloadBaseline(Document, frozen=True):
     newest: str = ""
     changed: dict[str, dict[str, int] | None] = {}
     proven: tuple[Role, ...] = ()
+    updating: dict[str, UnfinishedUpdate] = {}
 
 
 def digest(owner: PodOwner) -> str:
@@ -148,7 +163,30 @@ def _is_changed_by_owner(view: View, baseline: WorkloadBaseline, owner: PodOwner
     state = view.owners.get(owner)
     if state is None or not can_change(owner):
         return False
-    return state.updated > 0 or _has_new_spec(view, owner, baseline.stable[digest(owner)])
+    if _has_new_spec(view, owner, baseline.stable[digest(owner)]):
+        return True
+    earlier = _update_from_before(view, baseline, owner)
+    if earlier is None:
+        return state.updated > 0
+    # A drain also replaces pods with updated ones. That is no progress while the pod that held the update still does.
+    is_still_held = any(not pod.is_ready and pod.created <= baseline.newest for pod in view.by_owner.get(owner, ()))
+    return state.updated != earlier.updated and not is_still_held
+
+
+def _update_from_before(view: View, baseline: WorkloadBaseline, owner: PodOwner) -> UnfinishedUpdate | None:
+    """Return the update that a controller was in when the rollout began. None if it has no such update any more."""
+    update = baseline.updating.get(digest(owner))
+    if update is None or _has_new_spec(view, owner, update.spec_hash):
+        return None
+    return update
+
+
+def _updated_pods(view: View, owner: PodOwner) -> int:
+    """Return how many pods a user's unfinished update of a controller has replaced, or 0 if that is unknown."""
+    state = view.owners.get(owner)
+    if state is None or not can_change(owner):
+        return 0
+    return state.updated
 
 
 # The baseline
@@ -188,7 +226,11 @@ def take_baseline(view: View, kind: str, now: float, *, is_repair: bool = False)
     spec_hashes = {digest(owner): _spec_hash(view, owner) for owner in _fair_share(stable)}
     spread_digests = tuple(digest(workload) for workload in _fair_share(spread))
     newest = max((pod.created for pod in view.pods), default="")
-    return WorkloadBaseline(kind, stable=spec_hashes, spread=spread_digests, newest=newest)
+    updating = {}
+    if not is_repair:
+        for owner in _fair_share(owner for owner in view.by_owner if _updated_pods(view, owner) > 0)[:MAX_UPDATES]:
+            updating[digest(owner)] = UnfinishedUpdate(_spec_hash(view, owner), _updated_pods(view, owner))
+    return WorkloadBaseline(kind, stable=spec_hashes, spread=spread_digests, newest=newest, updating=updating)
 
 
 def with_stable_workloads(view: View, baseline: WorkloadBaseline, now: float) -> WorkloadBaseline:
@@ -235,7 +277,9 @@ def after_boot(view: View, baseline: WorkloadBaseline) -> WorkloadBaseline:
 # Missing pods
 
 
-def count_pods(view: View, record: BatchBaseline, now: float) -> BatchBaseline:
+def count_pods(
+    view: View, record: BatchBaseline, now: float, baseline: WorkloadBaseline | None = None
+) -> BatchBaseline:
     """Return the record with what is at stake. The view needs the owners that `can_change`."""
     visited = set(record.visited)
     all_counts = []
@@ -248,6 +292,7 @@ def count_pods(view: View, record: BatchBaseline, now: float) -> BatchBaseline:
         keeps_running = pods[0].keeps_running
         # A pod that runs to completion may end by itself, so it matters only if the batch displaces it.
         if displaced > 0 or (at_stake > 0 and keeps_running):
+            has_earlier_update = baseline is not None and _update_from_before(view, baseline, owner) is not None
             counts = PodCounts(
                 owner=owner,
                 workload=pods[0].workload,
@@ -258,9 +303,15 @@ def count_pods(view: View, record: BatchBaseline, now: float) -> BatchBaseline:
                 keeps_running=keeps_running,
                 spec_hash=_spec_hash(view, owner),
                 unready=len(pods) - len(ready),
+                updated=_updated_pods(view, owner) if has_earlier_update else 0,
             )
             all_counts.append(counts)
-    return replace(record, stakes=tuple(_counts_that_fit(all_counts)))
+    restarts = {host: count for host in record.batch if (count := _restarts_of_staying_pods(view, host))}
+    return replace(record, stakes=tuple(_counts_that_fit(all_counts)), restarts=restarts)
+
+
+def _restarts_of_staying_pods(view: View, host: str) -> int:
+    return sum(pod.restarts for pod in view.pods_on(host) if pod.stays and pod.workload not in OWN)
 
 
 def _counts_that_fit(all_counts: Iterable[PodCounts]) -> Iterator[PodCounts]:
@@ -359,7 +410,10 @@ def _wanted_pods(view: View, counts: PodCounts) -> int:
     old_pods = [pod for pod in view.by_owner.get(counts.owner, ()) if pod.created <= counts.newest]
     unready_now = sum(not pod.is_ready for pod in old_pods)
     still_broken = min(unready_now, counts.unready)
-    return state.wanted - max(state.updated, still_broken)
+    if counts.owner.is_daemon_set:  # with maxSurge, a broken pod runs beside the one that it was to replace
+        still_broken -= max(0, existing - state.wanted)
+    newly_updated = state.updated - counts.updated
+    return state.wanted - max(0, newly_updated, still_broken)
 
 
 # Repeated restarts
@@ -401,7 +455,7 @@ def restarting(
     return waits
 
 
-# The uptime check of the first changed host
+# The uptime check of the first and the last changed hosts
 
 
 class UptimeVerdict(NamedTuple):
@@ -424,22 +478,52 @@ def moved_pods(view: View, baseline: WorkloadBaseline, hosts: Iterable[str]) -> 
     return moved
 
 
+def pods_of_last_batch(view: View, baseline: WorkloadBaseline, record: BatchBaseline) -> list[PodView]:
+    """Return the pods of stable workloads on the hosts that changed last, for which no later gate would wait.
+
+    The list is empty if the first host needed no uptime check, and no pod has started on these hosts either.
+    """
+    if record.is_rollback:
+        return []
+    hosts = [host for host in record.batch if host in baseline.changed]
+    had_unready_pods = {counts.owner for counts in record.stakes if counts.unready > 0}
+    pods = []
+    for host in hosts:
+        for pod in view.pods_on(host):
+            if pod.is_terminating or pod.workload in OWN or digest(pod.owner) not in baseline.stable:
+                continue
+            # Such a pod may have been broken before the batch. If it was not, `missing` waits for it.
+            if pod.is_ready or pod.owner not in had_unready_pods:
+                pods.append(pod)
+    newest_before = max((counts.newest for counts in record.stakes), default=baseline.newest)
+    has_new_pod = any(pod.created > newest_before for pod in pods)
+    has_restarted_pod = any(_restarts_of_staying_pods(view, host) > record.restarts.get(host, 0) for host in hosts)
+    if baseline.proven or has_new_pod or has_restarted_pod:
+        return pods
+    return []
+
+
+def _uptime_group(pod: PodView) -> tuple[PodOwner, str | None]:
+    """Return the same value for pods of which one can pass for all. A DaemonSet's pod stands only for its own node."""
+    return pod.owner, pod.node if pod.stays else None
+
+
 def judge_uptimes(
     view: View, baseline: WorkloadBaseline, moved: Iterable[PodView], uptimes: Uptimes, gate: GateSettings
 ) -> UptimeVerdict:
-    """Return whether the `moved_pods` have run for long enough. It needs their owners.
+    """Return whether the `moved_pods` or the `pods_of_last_batch` have run for long enough. It needs their owners.
 
     One pod of each controller is enough, so that a workload that keeps scaling up cannot prolong the uptime check.
     """
     evidence = [pod for pod in moved if not _is_changed_by_owner(view, baseline, pod.owner)]
-    passed_owners = {
-        pod.owner for pod in evidence if pod.is_ready and uptimes.get(pod.uid, 0.0) >= gate.min_pod_uptime_s
+    passed_groups = {
+        _uptime_group(pod) for pod in evidence if pod.is_ready and uptimes.get(pod.uid, 0.0) >= gate.min_pod_uptime_s
     }
     waits = {}
     restarts = {pod.uid: _restarts_since_boot(baseline, pod) for pod in evidence}
     # The likeliest culprit comes first: an unready pod, and then the one with the most restarts.
     for pod in sorted(evidence, key=lambda pod: (pod.is_ready, -restarts[pod.uid])):
-        if pod.owner in passed_owners or pod.workload in waits:
+        if _uptime_group(pod) in passed_groups or pod.workload in waits:
             continue
         waiting_for = f"pod {pod.name} of {pod.workload} to stay ready on {pod.node} for {gate.min_pod_uptime_s:.0f} s"
         if restarts[pod.uid] > 0:

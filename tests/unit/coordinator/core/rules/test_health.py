@@ -71,6 +71,61 @@ def test_missing_pods(
     assert health.short_of_pods(now, record, GateSettings(ignored_workloads=("shop/web",))) == []
 
 
+def updating(running: list[PodView], updated: int, spec_hash: str = "first") -> View:
+    return view(running, wanted={"web": OwnerState(wanted=4, spec_hash=spec_hash, updated=updated)})
+
+
+STUCK = pods("web", "abc") + broken("d")
+ONE_LOST = pods("web", "bc") + broken("d") + new_pods("e", is_ready=False)
+
+
+@pytest.mark.parametrize(
+    ("at_start", "before", "after", "is_held"),
+    [
+        (updating(STUCK, 3), updating(STUCK, 3), updating(ONE_LOST, 3), True),
+        # The drain itself has replaced a pod with an updated one.
+        (updating(STUCK, 1), updating(STUCK, 1), updating(ONE_LOST, 2), True),
+        # The update has begun during the rollout, has been replaced by another, or progresses.
+        (updating(pods("web", "abcd"), 0, "old"), updating(STUCK, 1), updating(ONE_LOST, 2), False),
+        (updating(STUCK, 3, "old"), updating(STUCK, 1), updating(ONE_LOST, 2), False),
+        (updating(STUCK, 1), updating(pods("web", "abcd"), 1), updating(pods("web", "abc"), 2), False),
+    ],
+)
+def test_an_update_from_before_the_rollout_excuses_only_its_progress(
+    at_start: View, before: View, after: View, is_held: bool
+) -> None:
+    record = health.count_pods(before, BATCH, NOW, health.take_baseline(at_start, "reboot", NOW))
+    assert bool(health.missing(after, record, health.short_of_pods(after, record, GATE))) == is_held
+
+
+def test_a_broken_surge_pod_of_a_daemon_set_excuses_no_other_pod() -> None:
+    surge = pods("web", "d", kind="DaemonSet", is_ready=False)
+    record = health.count_pods(updating(pods("web", "abcd", kind="DaemonSet") + surge, 0), BATCH, NOW)
+    failed = pods("web", "a", kind="DaemonSet", is_ready=False)
+    after = updating(failed + pods("web", "bcd", kind="DaemonSet") + surge, 0)
+    assert health.missing(after, record, health.short_of_pods(after, record, GATE))
+
+
+@pytest.mark.parametrize(("others", "updated", "is_held"), [("bc-", 1, True), ("bc-", 2, True), ("bcd", 2, False)])
+def test_a_stuck_update_excuses_no_restarts(others: str, updated: int, is_held: bool) -> None:
+    baseline = health.take_baseline(updating(pods("web", "abc-"), 1), "reboot", NOW)
+    baseline = structs.replace(baseline, changed={"a": {}})
+    now = updating(pods("web", others) + new_pods("a", restarts=2, last_run=CRASH), updated)
+    assert bool(health.restarting(now, baseline, health.restarted_pods(now, baseline, ()), {}, GATE)) == is_held
+
+
+def test_each_daemon_pod_of_the_last_batch_must_run_for_long_enough() -> None:
+    before = pods("web", "abc", kind="DaemonSet", stays=True)
+    baseline = structs.replace(baseline_of(before), changed={"a": {}, "b": {}})
+    record = health.count_pods(view(before), structs.replace(BATCH, batch=("a", "b")), NOW)
+    assert health.pods_of_last_batch(view(before), baseline, record) == []
+
+    now = view(replace(pod, restarts=1) for pod in before)
+    first, second = health.pods_of_last_batch(now, baseline, record)
+    assert health.judge_uptimes(now, baseline, [first, second], {first.uid: 30.0, second.uid: 29.0}, GATE).waits
+    assert not health.judge_uptimes(now, baseline, [first, second], {first.uid: 30.0, second.uid: 30.0}, GATE).waits
+
+
 def test_scaling_does_not_count_once_the_displaced_pods_are_back() -> None:
     record = health.count_pods(view(pods("web", "abcd")), BATCH, NOW)
     recovered = health.after_recovery(view(pods("web", "bbcd")), record)
