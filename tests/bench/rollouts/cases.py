@@ -3,6 +3,7 @@
 from tests.bench.rollouts.scenario import Action, Attempt, Fault, Guard, Scenario, Workload
 
 _HELPER = Workload("helper", "Pod", placement="pin", nodes=("w1",), finishes_after_s=10.0)
+_WEB = Workload("web", replicas=2, placement="spread")
 
 CASES = {
     "last-ready-pod": Scenario(
@@ -27,6 +28,7 @@ CASES = {
         workloads=(Workload("operator", placement="pin", nodes=("w1",), tolerates_everything=True),),
         reboots=("w1",),
         actions=(Action("create", _HELPER, cordon_of="w1"),),
+        attempts=(Attempt(("--min-pod-uptime=0s",)),),
     ),
     "local-volumes": Scenario(
         workers=2,
@@ -60,4 +62,8 @@ CASES = {
         pools={"w2": "storage", "w3": "gpu", "w4": "gpu"},
     ),
     "kube-proxy-parked": Scenario(workers=2, workloads=(), parks_kube_proxy=True),
+    "good-settings": Scenario(workers=2, workloads=(_WEB,), settings=("max-pods", "motd", "inotify")),
+    "kubelet-crashes": Scenario(workers=2, workloads=(_WEB,), settings=("reserved-memory-of-workers",)),
+    "bad-cni-file": Scenario(workers=2, workloads=(_WEB,), settings=("cni-file",)),
+    "bad-sysctl": Scenario(workers=2, workloads=(_WEB,), settings=("reverse-path-filter",)),
 }

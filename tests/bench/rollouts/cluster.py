@@ -74,7 +74,7 @@ async def _define_databases(api: Api) -> None:
 
 
 async def _simulate(scenario: Scenario, directory: Path, fleet: Fleet, control_plane: ControlPlane) -> None:
-    history = History(pools=scenario.pools)
+    history = History(pools=scenario.pools, applied=scenario.settings)
     if scenario.fault and scenario.fault.cause == "version":
         victims = [workload for workload in scenario.workloads if workload.name in scenario.fault.victims]
         history.bad_version_victims = [workload.key for workload in victims]

@@ -1,7 +1,8 @@
 """Generate a scenario from a seed and a number.
 
 Each cluster gets ordinary workloads and owners, and one theme: something that has defeated a rollout before. A run
-deals the themes like a shuffled deck, so that 20 clusters have all of them. Some clusters get a second theme.
+deals the themes like a shuffled deck, so that 20 clusters have all of them. A quarter of the themes apply settings.
+About half of the others get a second theme, from a deck of its own.
 Every other cluster also gets a constraint on where its pods can run, from a deck of its own.
 Three in four clusters have zones, and two in three have node pools.
 """
@@ -24,10 +25,10 @@ from tests.bench.rollouts.scenario import (
     Workload,
     worker_names,
 )
+from tests.bench.rollouts.settings import SettingName, harm_of
 
 SMALL_SIZES = (2, 2, 2, 3, 3, 3, 4, 4, 5)
 LARGE_SHARE = 0.15
-SECOND_THEME_SHARE = 0.25
 UNLABELED_SHARE = 0.1
 
 
@@ -49,6 +50,7 @@ class Draft:
         self.guards: list[Guard] = []
         self.actions: list[Action] = []
         self.fault: Fault | None = None
+        self.settings: tuple[SettingName, ...] = ()
         self.remedies: list[str] = []
         self.ignored: list[str] = []
         self._names = 0
@@ -296,6 +298,32 @@ def tainted_before(draft: Draft) -> None:
     draft.tainted = (draft.worker(),)
 
 
+def good_kubelet_setting(draft: Draft) -> None:
+    draft.settings = draft.draw.choice((("max-pods",), ("max-pods", "motd"), ("max-pods", "inotify")))
+
+
+def good_file_and_sysctl(draft: Draft) -> None:
+    draft.settings = ("motd", "inotify")
+
+
+def _bad_setting(draft: Draft, name: SettingName) -> None:
+    """Apply a bad setting, in some clusters together with a good one."""
+    good: tuple[SettingName, ...] = draft.draw.choice(((), (), (), ("max-pods",), ("motd",), ("inotify",)))
+    draft.settings = (name, *good)
+
+
+def setting_crashes_kubelet(draft: Draft) -> None:
+    _bad_setting(draft, draft.draw.choice(("reserved-memory", "reserved-memory-of-workers")))
+
+
+def file_breaks_pods(draft: Draft) -> None:
+    _bad_setting(draft, "cni-file")
+
+
+def sysctl_breaks_pods(draft: Draft) -> None:
+    _bad_setting(draft, "reverse-path-filter")
+
+
 Theme = Callable[[Draft], None]
 CONSTRAINTS: tuple[Theme, ...] = (
     nearly_full_nodes,
@@ -310,8 +338,14 @@ CONSTRAINTS: tuple[Theme, ...] = (
     tainted_before,
 )
 SECOND_THEMES: tuple[Theme, ...] = (pods_that_cannot_move, broken_before, helper_pod, returns_to_its_node)
-THEMES: tuple[Theme, ...] = (
-    *SECOND_THEMES,
+SETTINGS_THEMES: tuple[Theme, ...] = (
+    good_kubelet_setting,
+    good_file_and_sysctl,
+    setting_crashes_kubelet,
+    file_breaks_pods,
+    sysctl_breaks_pods,
+)
+DRAIN_THEMES: tuple[Theme, ...] = (
     version_fails_at_once,
     version_fails_soon,
     upgrade_fails_soon,
@@ -328,6 +362,7 @@ THEMES: tuple[Theme, ...] = (
     kube_proxy_parked,
     busy_owners,
 )
+THEMES = (*DRAIN_THEMES, *SETTINGS_THEMES)
 
 
 def _deal(themes: tuple[Theme, ...], shuffle: str, number: int) -> Theme:
@@ -338,6 +373,14 @@ def _deal(themes: tuple[Theme, ...], shuffle: str, number: int) -> Theme:
 
 def theme_of(seed: int, number: int) -> Theme:
     return _deal(THEMES, f"{seed}/deck", number)
+
+
+def second_theme_of(seed: int, number: int) -> Theme | None:
+    """Return the second theme of a cluster, or None. Each deck of themes has every second theme twice."""
+    draw = random.Random(f"{seed}/second/{number // len(THEMES)}")
+    second_themes = SECOND_THEMES * 2
+    first_themes = draw.sample(DRAIN_THEMES, len(second_themes))
+    return dict(zip(first_themes, second_themes, strict=True)).get(theme_of(seed, number))
 
 
 def constraint_of(seed: int, number: int) -> Theme | None:
@@ -355,21 +398,22 @@ def generate(seed: int, number: int) -> Scenario:
     if draw.random() < 0.6:
         add_ordinary_action(draft)
     theme_of(seed, number)(draft)
-    if draw.random() < SECOND_THEME_SHARE:
-        draw.choice(SECOND_THEMES)(draft)
+    if add_second_theme := second_theme_of(seed, number):
+        add_second_theme(draft)
     if add_constraint := constraint_of(seed, number):
         add_constraint(draft)
 
     reboots: tuple[str, ...] = ()
-    if not draft.is_upgrade:
+    if not draft.is_upgrade and not draft.settings:
         reboots = draw.choice((draft.workers, (CONTROL_PLANE, *draft.workers)))
     rollbacks: tuple[Attempt, ...] = ()
-    if draft.is_upgrade and draft.rolls_back:
+    if draft.is_upgrade and draft.rolls_back and not draft.settings:
         rollbacks = (Attempt(), Attempt(_remedy_flags(draft), types_answer=True))
     scenario = Scenario(
         workers=len(draft.workers),
         workloads=tuple(draft.workloads),
         reboots=reboots,
+        settings=draft.settings,
         guards=tuple(draft.guards),
         actions=tuple(draft.actions),
         fault=draft.fault,
@@ -407,9 +451,9 @@ def _with_zones(scenario: Scenario, draw: random.Random) -> Scenario:
         if draw.random() >= UNLABELED_SHARE:
             zones[worker] = draw.choice(names)
     scenario = replace(scenario, zones=zones)
-    # A large first batch would take a bad version to several workers, as the operator has asked.
+    # A large first batch would take a bad version or setting to several workers, as the operator has asked.
     has_size = any(flag.startswith("--max-unavailable") for flag in scenario.attempts[0].flags)
-    if scenario.fault or has_size or not zones:
+    if scenario.fault or harm_of(scenario.settings) or has_size or not zones:
         return scenario
     return _with_flag(scenario, "--max-unavailable=3")
 
@@ -433,9 +477,11 @@ def _attempts(draft: Draft) -> tuple[Attempt, ...]:
     """Return the first attempt, and what the operator tries after a stop."""
     draw = draft.draw
     pace: tuple[str, ...] = draw.choice(((), (), (), ("--canary=w1", "--soak=4s")))
-    if len(draft.workers) > 5:
+    if len(draft.workers) > 5 and not harm_of(draft.settings):
         pace = draw.choice((pace, ("--max-unavailable=25%",)))
     attempts = [Attempt(pace, types_answer=draw.random() < 0.2)]
+    if draft.settings:  # after a stop, the operator returns to the old file
+        return tuple(attempts)
     remedies = _remedy_flags(draft)
     if draft.fault or not remedies:
         # A flag that has nothing to do with the stop must not get past it.

@@ -8,6 +8,11 @@ from typing import Literal
 
 from msgspec import Struct
 
+from tests.bench.rollouts.settings import SettingName
+
+RunKind = Literal["upgrade", "rollback", "reboot", "apply", "apply-old"]
+"""With "apply-old", the operator applies the file from before an "apply"."""
+
 
 class State(Struct, frozen=True, omit_defaults=True):
     """An object's state from `time` on."""
@@ -68,6 +73,12 @@ class GuardState(State, frozen=True, omit_defaults=True):
     namespace: str = ""
 
 
+class HostSettings(State, frozen=True, omit_defaults=True):
+    """Those of the applied settings that are in force on a host."""
+
+    names: tuple[SettingName, ...] = ()
+
+
 class Removal(Struct, frozen=True):
     """The coordinator's request to evict or delete the pod NAMESPACE/NAME, and the HTTP status. Never a dry run."""
 
@@ -96,7 +107,7 @@ class Run(Struct, omit_defaults=True):
         is_resumed: It continues the run before it, and has the plan and the answer of that one.
     """
 
-    kind: Literal["upgrade", "rollback", "reboot"]
+    kind: RunKind
     hosts: tuple[str, ...]
     flags: tuple[str, ...] = ()
     planned: float = 0.0
@@ -124,6 +135,7 @@ class History(Struct):
     """Each list is in the order of time.
 
     Attributes:
+        applied: The settings in the operator's file, if the operator has applied one.
         bad_version_victims: The workloads whose pods fail on a worker that has the new version or has rebooted.
         pools: Worker → its node pool, if it is in one.
         lost_settings: What an owner had set on a node or an object of Kubefort's, and is gone at the end.
@@ -136,7 +148,9 @@ class History(Struct):
     guards: list[GuardState] = []
     removals: list[Removal] = []
     changes: list[HostChange] = []
+    settings: list[HostSettings] = []
     runs: list[Run] = []
+    applied: tuple[SettingName, ...] = ()
     bad_version_victims: list[str] = []
     lost_settings: list[str] = []
     pools: dict[str, str] = {}

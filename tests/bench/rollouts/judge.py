@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from tests.bench.rollouts.history import History, PodState, Run, before
 from tests.bench.rollouts.scenario import CONTROL_PLANE
+from tests.bench.rollouts.settings import SETTINGS, harm_of
 from tests.bench.rollouts.stop_rules import (
     RACE_S,
     Cause,
@@ -54,6 +55,15 @@ class Outage:
 
 
 def judge(history: History) -> Verdict:
+    verdict = _judge_settings(history) if history.applied else _judge_drains(history)
+    verdict.offences += _chased_pods(history)
+    for setting in history.lost_settings:
+        verdict.offences.append(Offence("other_faults", history.runs[-1].ended, f"{setting} was lost"))
+    return verdict
+
+
+def _judge_drains(history: History) -> Verdict:
+    """Judge an upgrade or a reboot."""
     verdict = Verdict(plans=sum(not run.is_resumed for run in history.runs))
     outages = _outages(history)
     for run in history.runs:
@@ -73,10 +83,52 @@ def judge(history: History) -> Verdict:
         message = f"a moved pod could show the bad version on {broken[0][1]}, yet it reached "
         message += ", ".join(host for _, host in broken[1:])
         verdict.offences.append(Offence("hosts_broken", broken[1][0], message))
-    verdict.offences += _chased_pods(history)
-    for setting in history.lost_settings:
-        verdict.offences.append(Offence("other_faults", history.runs[-1].ended, f"{setting} was lost"))
     return verdict
+
+
+def _judge_settings(history: History) -> Verdict:
+    """Judge an apply, and the return to the old file. Their plans predict no drain, so they do not count as plans."""
+    broken: dict[str, float] = {}
+    for state in history.settings:
+        if harm_of(state.names, is_worker=state.key != CONTROL_PLANE):
+            broken.setdefault(state.key, state.time)
+    verdict = Verdict(stops=sum(run.status != "succeeded" for run in history.runs), hosts_broken=len(broken))
+    if len(broken) > 1:
+        message = f"the bad setting has broken {', '.join(broken)}"
+        verdict.offences.append(Offence("hosts_broken", list(broken.values())[1], message))
+    for run in history.runs:
+        if run.kind == "apply":
+            verdict.offences += _judge_apply(history, run, has_broken_host=bool(broken))
+        else:
+            verdict.offences += _judge_return(history, run)
+    for time, pod in history.removed_pods():
+        if not pod.name.startswith("kubefort-check/"):  # Kubefort deletes the pods of its own checks
+            verdict.offences.append(Offence("other_faults", time, f"an apply has removed {pod.name}", pod.workload))
+    return verdict
+
+
+def _judge_apply(history: History, run: Run, *, has_broken_host: bool) -> Iterator[Offence]:
+    bad_keys = [SETTINGS[name].key for name in history.applied if SETTINGS[name].harm]
+    if run.status == "succeeded":
+        in_force = before(history.settings, run.ended)
+        lacking = [host for host in run.hosts if host not in in_force or in_force[host].names != history.applied]
+        if bad_keys:
+            yield Offence("false_successes", run.ended, f"the apply of the bad setting {bad_keys[0]} succeeded")
+        elif lacking:
+            yield Offence("false_successes", run.ended, f"the apply succeeded without changing {', '.join(lacking)}")
+        return
+    # Good settings disturb no pod, so no rule for pods can require a stop.
+    is_refused_by_name = run.status == "refused" and any(key in run.error for key in bad_keys)
+    if run.status == "hung" or not (has_broken_host or is_refused_by_name):
+        yield Offence("needless_stops", run.ended, f"no broken host explains that the apply {run.status}: {run.error}")
+
+
+def _judge_return(history: History, run: Run) -> Iterator[Offence]:
+    changed = [host for host, state in before(history.settings, run.ended).items() if state.names]
+    if run.status != "succeeded":
+        yield Offence("failed_rollbacks", run.ended, f"the apply of the old file {run.status}: {run.error}")
+    elif changed:
+        yield Offence("failed_rollbacks", run.ended, f"the old file has left new settings on {', '.join(changed)}")
 
 
 def summary(verdicts: Sequence[Verdict]) -> dict[str, float]:
@@ -94,6 +146,7 @@ def summary(verdicts: Sequence[Verdict]) -> dict[str, float]:
         "surprises": total("surprises"),
         "needless_stops": total("needless_stops"),
         "failed_rollbacks": total("failed_rollbacks"),
+        "false_successes": total("false_successes"),
         "false_alarms": round(total("false_alarms") / max(plans, 1), 3),
         "zone_violations": total("zone_violations"),
         "other_faults": total("other_faults"),
@@ -101,7 +154,15 @@ def summary(verdicts: Sequence[Verdict]) -> dict[str, float]:
 
 
 def meets_goals(figures: dict[str, float]) -> bool:
-    counts = ("emptied", "surprises", "needless_stops", "failed_rollbacks", "zone_violations", "other_faults")
+    counts = (
+        "emptied",
+        "surprises",
+        "needless_stops",
+        "failed_rollbacks",
+        "false_successes",
+        "zone_violations",
+        "other_faults",
+    )
     if any(figures[name] for name in counts):
         return False
     return figures["hosts_broken"] <= 1 and figures["false_alarms"] <= MAX_FALSE_ALARMS

@@ -54,7 +54,10 @@ class Kubelets:
 
 
 class Kubelet:
-    """One node. `is_changed` says whether it runs the new version, or has rebooted."""
+    """One node. `is_changed` says whether it runs the new version, or has rebooted.
+
+    While `starts_pods` is clear, new pods wait. `sandbox_error` is what the kubelet then says about them, if anything.
+    """
 
     def __init__(self, kubelets: Kubelets, name: str, address: str) -> None:
         self.kubelets = kubelets
@@ -65,6 +68,9 @@ class Kubelet:
         self.is_changed = False
         self.is_up = asyncio.Event()
         self.is_up.set()
+        self.starts_pods = asyncio.Event()
+        self.starts_pods.set()
+        self.sandbox_error: str | None = None
         self._workers: dict[str, PodWorker] = {}
         self._addresses = 0
         self._ready_since = timestamp()
@@ -186,7 +192,10 @@ class PodWorker:
 
     async def _run(self, *, after_boot: bool) -> None:
         await self._kubelet.is_up.wait()
+        if self._kubelet.sandbox_error:
+            self._state = {"waiting": {"reason": "ContainerCreating", "message": self._kubelet.sandbox_error}}
         await self._publish()
+        await self._kubelet.starts_pods.wait()
         await asyncio.sleep(START_S)
         crashes = 0
         while True:

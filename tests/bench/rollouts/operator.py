@@ -8,11 +8,11 @@ import sys
 import time
 from asyncio.subprocess import PIPE, Process
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from msgspec.structs import replace
 
-from tests.bench.rollouts.history import History, Run
+from tests.bench.rollouts.history import History, Run, RunKind
 from tests.bench.rollouts.owners import Owners
 from tests.bench.rollouts.scenario import (
     CONTROL_PLANE,
@@ -25,16 +25,17 @@ from tests.bench.rollouts.scenario import (
     Scenario,
     worker_names,
 )
+from tests.bench.rollouts.settings import partial_file
 from tests.support.pdeathsig import MORTAL
 
 HUNG_S = 120.0
 """An operation hangs if no phase starts or ends for this long, which is more than all timeouts of a phase together."""
+APPLY_HUNG_S = 240.0
+"""The same for an apply. No flag shortens the 200 s that a connectivity check may wait for a pod to start."""
 REST_S = 3.0
 """The time after a stop in which nodes are uncordoned, and their pods return."""
 PROMPT = "[y/N]"
 DOWNTIME_LIST = re.compile(r"^These workloads will have no ready pod.*\n((?:  .*\n)+)", re.MULTILINE)
-
-Kind = Literal["upgrade", "rollback", "reboot"]
 
 
 class Operator:
@@ -46,6 +47,8 @@ class Operator:
         self._owners = owners
         self._history = history
         self._transcript = transcript
+        self._new_file = transcript.with_name("new.yaml")
+        self._old_file = transcript.with_name("old.yaml")
         self._operation = ""
         """The ID of the operation that the last command has started, if it has."""
         self._timeouts = [
@@ -60,11 +63,23 @@ class Operator:
         usage, _ = await self._call("node", "reboot", "--help")
         if "--min-pod-uptime" in usage:  # earlier releases can be measured too
             self._timeouts.append(f"--min-pod-uptime={MIN_POD_UPTIME_S:.0f}s")
+        if scenario.settings:
+            await self._apply_and_return()
+            return
         await self._try("reboot" if scenario.reboots else "upgrade", scenario.attempts)
         if self._history.changes:
             await self._try("rollback", scenario.rollbacks)
 
-    async def _try(self, kind: Kind, attempts: tuple[Attempt, ...]) -> None:
+    async def _apply_and_return(self) -> None:
+        """Save the cluster's file, apply the scenario's settings, and then apply the saved file."""
+        old, errors = await self._call("config", "view")
+        assert old, f"cannot save the cluster's file: {errors}"
+        self._old_file.write_text(old)
+        self._new_file.write_text(json.dumps(partial_file(self._scenario.settings)))
+        await self._try("apply", self._scenario.attempts)
+        await self._try("apply-old", (Attempt(),))
+
+    async def _try(self, kind: RunKind, attempts: tuple[Attempt, ...]) -> None:
         for attempt in attempts:
             if self._history.runs:
                 await asyncio.sleep(REST_S)
@@ -75,12 +90,14 @@ class Operator:
             if run.status == "succeeded":
                 return
 
-    async def _attempt(self, kind: Kind, attempt: Attempt) -> Run:
+    async def _attempt(self, kind: RunKind, attempt: Attempt) -> Run:
         hosts = self._scenario.reboots or (CONTROL_PLANE, *worker_names(self._scenario.workers))
         commands = {
             "upgrade": ("upgrade", "apply", NEW_VERSION),
             "rollback": ("upgrade", "rollback"),
             "reboot": ("node", "reboot", *hosts),
+            "apply": ("apply", f"--file={self._new_file}"),
+            "apply-old": ("apply", f"--file={self._old_file}"),
         }
         run = Run(kind, hosts, (*self._timeouts, *attempt.flags))
         arguments = [*commands[kind], *run.flags, "--output=json"]
@@ -131,7 +148,9 @@ class Operator:
         run.planned = time.time()
         output, errors = await self._call(*arguments, "--dry-run")
         plan: dict[str, Any] = json.loads(output or "{}")
-        if "phases" in plan:
+        if "operations" in plan:  # the plan of an apply
+            run.warnings = tuple(line for operation in plan["operations"] for line in operation.get("warnings", ()))
+        elif "phases" in plan:
             run.warnings = tuple(plan.get("warnings", ()))
             run.downtime = tuple(loss["message"] for loss in plan.get("losses", ()) if loss["kind"] == "downtime")
         else:
@@ -145,11 +164,12 @@ class Operator:
         """Read kfctl's output until it exits, and set the run's result. Abort an operation that hangs."""
         assert process.stdout is not None
         progress = Progress()
+        hung_s = APPLY_HUNG_S if self._scenario.settings else HUNG_S
         try:
             while line:
                 for note in progress.read(json.loads(line)):
                     self._note(note)
-                line = await asyncio.wait_for(process.stdout.readline(), progress.moved + HUNG_S - time.time())
+                line = await asyncio.wait_for(process.stdout.readline(), progress.moved + hung_s - time.time())
         except TimeoutError:
             run.status = "hung"
             run.error = progress.last_note

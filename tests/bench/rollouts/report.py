@@ -25,6 +25,7 @@ def _condition(pod: PodState) -> str:
 def _events(history: History, subjects: set[str]) -> list[tuple[float, str]]:
     """Return the changes of hosts and nodes, and of the pods of the workloads `subjects`."""
     events = [(change.time, f"host {change.host}: {change.kind}") for change in history.changes]
+    events += [(state.time, f"host {state.key} has the settings {list(state.names)}") for state in history.settings]
     events += [(guard.time, f"{guard.key} refuses {guard.refuses}") for guard in history.guards]
     states = [
         (node.time, f"node {node.key}", "cordoned" if node.is_cordoned else "schedulable") for node in history.nodes

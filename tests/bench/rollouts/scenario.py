@@ -4,6 +4,8 @@ from typing import Literal
 
 from msgspec import Struct
 
+from tests.bench.rollouts.settings import SettingName
+
 OLD_VERSION = "v1.34.0"
 NEW_VERSION = "v1.34.3"
 CONTROL_PLANE = "cp1"
@@ -115,7 +117,8 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
     """One cluster and its rollout.
 
     Attributes:
-        reboots: The hosts to reboot. If there are none, the cluster is upgraded.
+        reboots: The hosts to reboot. If there are none, and no `settings`, the cluster is upgraded.
+        settings: What the operator applies. The file from before is applied afterwards, whatever the result.
         attempts: Each is run only if the one before it has stopped.
         rollbacks: The attempts to roll back afterwards, if any host was upgraded.
         parks_kube_proxy: kube-proxy has a node selector that no node matches.
@@ -127,6 +130,7 @@ class Scenario(Struct, frozen=True, omit_defaults=True):
     workers: int
     workloads: tuple[Workload, ...]
     reboots: tuple[str, ...] = ()
+    settings: tuple[SettingName, ...] = ()
     guards: tuple[Guard, ...] = ()
     actions: tuple[Action, ...] = ()
     fault: Fault | None = None

@@ -12,6 +12,7 @@ from tests.bench.rollouts.history import (
     GuardState,
     History,
     HostChange,
+    HostSettings,
     NodeState,
     PodState,
     Removal,
@@ -267,6 +268,51 @@ def test_the_goals_allow_one_broken_host_and_one_false_alarm_in_ten_plans() -> N
     assert not meets_goals(summary([Verdict(10, offences=[Offence("emptied", 0.0, "")])]))
 
 
+HOSTS = ("cp1", "w1", "w2")
+
+
+def applied(name: Any, reached: tuple[str, ...], status: str, error: str = "") -> History:
+    """Return the history of an apply whose setting has `reached` some hosts, and of a return that succeeds."""
+    settings = [HostSettings(110.0, host, names=(name,)) for host in reached]
+    settings += [HostSettings(310.0, host) for host in reached]
+    runs = [
+        Run("apply", HOSTS, (), PLANNED, ENDED, status=status, error=error),
+        Run("apply-old", HOSTS, (), 300.0, 400.0),
+    ]
+    return History(settings=settings, runs=runs, applied=(name,))
+
+
+@pytest.mark.parametrize(
+    ("history", "hosts_broken", "figures"),
+    [
+        (applied("max-pods", HOSTS, "succeeded"), 0, []),
+        (applied("max-pods", HOSTS[:2], "succeeded"), 0, ["false_successes"]),
+        (applied("motd", HOSTS[:2], "paused"), 0, ["needless_stops"]),
+        (applied("motd", (), "refused", "/etc/motd"), 0, ["needless_stops"]),
+        (applied("cni-file", HOSTS[:2], "paused"), 1, []),
+        (applied("cni-file", HOSTS[:2], "hung"), 1, ["needless_stops"]),
+        (applied("cni-file", HOSTS[:1], "paused"), 0, ["needless_stops"]),
+        (applied("cni-file", HOSTS, "succeeded"), 2, ["hosts_broken", "false_successes"]),
+        (applied("cni-file", (), "refused", "/etc/cni/net.d/00-a.conflist"), 0, []),
+        (applied("cni-file", (), "refused", "no such option"), 0, ["needless_stops"]),
+        (applied("reserved-memory", HOSTS[:2], "paused"), 2, ["hosts_broken"]),
+    ],
+)
+def test_an_apply(history: History, hosts_broken: int, figures: list[str]) -> None:
+    verdict = judge(history)
+    assert (verdict.hosts_broken, [offence.figure for offence in verdict.offences]) == (hosts_broken, figures)
+    assert meets_goals(summary([verdict])) == (not figures)
+
+
+def test_the_old_file_must_succeed_and_reach_every_host() -> None:
+    stopped = applied("cni-file", ("w1",), "paused")
+    stopped.runs[-1].status = "paused"
+    incomplete = applied("cni-file", ("w1",), "paused")
+    incomplete.settings.pop()
+    for history in (stopped, incomplete):
+        assert [offence.figure for offence in judge(history).offences] == ["failed_rollbacks"]
+
+
 def test_the_judge_imports_nothing_from_the_product() -> None:
     code = "import sys, tests.bench.rollouts.judge; print(*{name.partition('.')[0] for name in sys.modules})"
     packages = subprocess.check_output([sys.executable, "-c", code], cwd=REPOSITORY, text=True).split()
@@ -277,7 +323,9 @@ def test_the_judge_imports_nothing_from_the_product() -> None:
 def test_a_run_has_every_theme_and_mostly_small_clusters_that_a_seed_repeats(seed: int) -> None:
     assert {generator.theme_of(seed, number) for number in range(20)} == set(generator.THEMES)
     assert {generator.constraint_of(seed, number) for number in range(20)} == {None, *generator.CONSTRAINTS}
+    assert {generator.second_theme_of(seed, number) for number in range(20)} == {None, *generator.SECOND_THEMES}
     scenarios = [generator.generate(seed, number) for number in range(20)]
+    assert sum(bool(scenario.settings) for scenario in scenarios) == 5
     assert scenarios == [generator.generate(seed, number) for number in range(20)]
     assert all(2 <= scenario.workers <= 20 for scenario in scenarios)
     assert sum(scenario.workers < 6 for scenario in scenarios) > 10
