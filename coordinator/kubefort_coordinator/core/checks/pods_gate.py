@@ -120,7 +120,7 @@ def has_just_stopped(coordinator: Coordinator, kind: str) -> bool:
 
 
 async def record(
-    coordinator: Coordinator, view: View, batch: Sequence[str], *, everywhere: bool, is_rollback: bool
+    coordinator: Coordinator, view: View, batch: Sequence[str], *, everywhere: bool, is_rollback: bool, drains: bool
 ) -> None:
     """Record which ready pods the next batch can affect. Before the first batch, also record the baseline.
 
@@ -132,7 +132,12 @@ async def record(
     previous_batch = batch_baseline(coordinator)
     visited = tuple(dict.fromkeys((*previous_batch.visited, *batch)))
     next_batch = BatchBaseline(
-        previous_batch.kind, batch=tuple(batch), visited=visited, everywhere=everywhere, is_rollback=is_rollback
+        previous_batch.kind,
+        batch=tuple(batch),
+        visited=visited,
+        everywhere=everywhere,
+        is_rollback=is_rollback,
+        drains=drains,
     )
 
     workload_baseline = baseline(coordinator)

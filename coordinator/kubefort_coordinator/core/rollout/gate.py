@@ -94,7 +94,14 @@ class NextBatch(NamedTuple):
         """
         pod_uptime.reset(coordinator)
         if view is not None:
-            await pods_gate.record(coordinator, view, hosts, everywhere=self.everywhere, is_rollback=self.is_rollback)
+            await pods_gate.record(
+                coordinator,
+                view,
+                hosts,
+                everywhere=self.everywhere,
+                is_rollback=self.is_rollback,
+                drains=self.drain_title is not None,
+            )
         if self.drain_title is None or set(hosts) == set(self.hosts):
             return DONE
         return Done(split=Split(self.drain_title, hosts))

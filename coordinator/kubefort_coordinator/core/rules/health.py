@@ -81,6 +81,7 @@ class BatchBaseline(Document, frozen=True):
         everywhere: All pods are at stake, because the batch is a control-plane host or has canaries.
         is_rollback: The hosts that have not been visited may be what breaks pods.
         restarts: Host of the batch -> the restarts so far of the pods that no drain evicts, if there were any.
+        drains: The rollout drains the batch.
     """
 
     kind: str
@@ -90,6 +91,7 @@ class BatchBaseline(Document, frozen=True):
     everywhere: bool = False
     is_rollback: bool = False
     restarts: dict[str, int] = {}
+    drains: bool = True
 
 
 class UnfinishedUpdate(Document, frozen=True, array_like=True):
@@ -388,14 +390,14 @@ def missing(view: View, record: BatchBaseline, short: Iterable[PodCounts]) -> di
             continue
         if _has_new_spec(view, counts.owner, counts.spec_hash):
             continue  # a user's update replaces its pods
-        expected = min(counts.ready, _wanted_pods(view, counts))
+        expected = min(counts.ready, _wanted_pods(view, record, counts))
         ready = len(_working_pods(view, record, counts))
         if ready < expected:
             waits[counts.workload] = f"the pods of {counts.workload} to be ready again ({ready} of {expected} ready)"
     return waits
 
 
-def _wanted_pods(view: View, counts: PodCounts) -> int:
+def _wanted_pods(view: View, record: BatchBaseline, counts: PodCounts) -> int:
     """Return how many pods a controller wants, apart from those that were broken or that a user's update replaced."""
     state = view.owners.get(counts.owner)
     existing = len(view.by_owner.get(counts.owner, ()))
@@ -410,9 +412,11 @@ def _wanted_pods(view: View, counts: PodCounts) -> int:
     old_pods = [pod for pod in view.by_owner.get(counts.owner, ()) if pod.created <= counts.newest]
     unready_now = sum(not pod.is_ready for pod in old_pods)
     still_broken = min(unready_now, counts.unready)
-    if counts.owner.is_daemon_set:  # with maxSurge, a broken pod runs beside the one that it was to replace
+    if counts.owner.is_daemon_set:  # with maxSurge, a broken pod runs next to the one that it was to replace
         still_broken -= max(0, existing - state.wanted)
     newly_updated = state.updated - counts.updated
+    if counts.updated > 0 and not record.drains:  # the rollout removes no pod, so it has caused no replacement
+        return state.wanted - max(0, newly_updated) - max(0, still_broken)
     return state.wanted - max(0, newly_updated, still_broken)
 
 

@@ -98,6 +98,15 @@ def test_an_update_from_before_the_rollout_excuses_only_its_progress(
     assert bool(health.missing(after, record, health.short_of_pods(after, record, GATE))) == is_held
 
 
+@pytest.mark.parametrize(("updated", "is_held"), [(1, True), (2, False)])
+def test_without_a_drain_a_stuck_update_excuses_only_a_pod_that_it_has_replaced(updated: int, is_held: bool) -> None:
+    before = updating(STUCK, 1)
+    batch = structs.replace(BATCH, drains=False)
+    record = health.count_pods(before, batch, NOW, health.take_baseline(before, "restart", NOW))
+    after = updating(ONE_LOST, updated)
+    assert bool(health.missing(after, record, health.short_of_pods(after, record, GATE))) == is_held
+
+
 def test_a_broken_surge_pod_of_a_daemon_set_excuses_no_other_pod() -> None:
     surge = pods("web", "d", kind="DaemonSet", is_ready=False)
     record = health.count_pods(updating(pods("web", "abcd", kind="DaemonSet") + surge, 0), BATCH, NOW)
