@@ -51,7 +51,8 @@ class SharedStream:
         return getattr(self._stub, name)
 
     def __aiter__(self) -> AsyncIterator[Any]:
-        return aiter(self._call)
+        answers: AsyncIterator[Any] = aiter(self._call)
+        return answers
 
     async def write(self, request: fleet_pb2.ConnectRequest) -> None:
         async with self._writing:
@@ -112,7 +113,8 @@ class Agent:
         if is_requested and self._kubelet.is_up.is_set():
             self._tasks.create_task(self._reboot())
         self._change_settings(spec.running.cluster)
-        conditions = (self._condition,) if self._is_registered else ()
+        # Only a setting can harm a kubelet here, so the other rollouts need not wait for its condition.
+        conditions = (self._condition,) if self._is_registered and self._history.applied else ()
         self._status = replace(
             status, boot_id=self._kubelet.boot_id, reboot_required=(), checks=(), conditions=conditions
         )
