@@ -180,7 +180,11 @@ def with_fields(cluster: Cluster, fields: Mapping[str, object]) -> Cluster:
 
 def cluster_of(cluster: Cluster, host: HostRecord) -> Cluster:
     """Return the settings that a host uses. They differ from the cluster's while a change rolls out."""
-    return with_fields(with_settings(cluster, host.settings), host.fields)
+    # A reverted host can have empty settings for a component that the cluster does not list. They change nothing.
+    settings = {
+        name: own for name, own in host.settings.items() if name in cluster.components or own != ComponentSettings()
+    }
+    return with_fields(with_settings(cluster, settings), host.fields)
 
 
 def artifacts_for(cluster: Cluster, host: HostRecord, artifacts: Iterable[Artifact]) -> tuple[Artifact, ...]:
