@@ -137,7 +137,7 @@ def _with_unknown_pods(added: _TaintsByHost) -> list[str | Loss]:
 
 
 def _describe_pods(host: str, pods: Collection[str]) -> str:
-    # Each namespace gets its turn, so that one tenant's pods do not hide those of the others.
+    # Alternate between the namespaces, so that one tenant's pods do not hide those of the others.
     names = [printable(name, 200) for name in in_turns(sorted(pods), str)]
     noun = "pods" if len(names) > 1 else "pod"
     return f"nodes.{host}: a NoExecute taint deletes the {noun} {format_names(names, MAX_NAMED_PODS)}"
