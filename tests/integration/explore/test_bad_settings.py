@@ -152,6 +152,25 @@ def test_file_that_stops_new_pods_is_reverted_on_the_first_host(simulation: Simu
     assert_repaired_by(simulation, OLD)
 
 
+def test_second_file_with_an_aborted_bad_entry_harms_no_other_host(simulation: Simulation) -> None:
+    apply(simulation, BROKEN_CNI)
+    run_until(simulation, lambda: any(result.open for result in simulation.coordinator.connectivity.by_node.values()))
+    steps.take(simulation, f"kfctl operation abort {rollout(simulation).id}")
+    apply(simulation, {"files": [*BROKEN_CNI["files"], {"path": "/etc/motd", "content": "hello", "allHosts": True}]})
+    assert len(harmed_until_pause(simulation, lambda host: host.has_file_with(BAD_CNI))) == 1
+    assert_repaired_by(simulation, OLD)
+
+
+@pytest.mark.parametrize("bad", [BROKEN_CNI, audit(BAD_POLICY)], ids=["cni", "policy"])
+def test_old_file_repairs_while_the_bad_one_still_rolls_out(simulation: Simulation, bad: dict[str, Any]) -> None:
+    apply(simulation, bad)
+    checked = simulation.coordinator.connectivity.by_node
+    run_until(simulation, lambda: any(host.logs for host in simulation.hosts) or any(r.open for r in checked.values()))
+    simulation.loop.run_for(3.0)
+    assert (rollout(simulation).status, is_reverting(simulation)) == ("running", False)
+    assert_repaired_by(simulation, OLD)
+
+
 def test_new_leader_reverts_a_file_that_stops_new_pods(simulation: Simulation) -> None:
     apply(simulation, BROKEN_CNI)
     run_until(simulation, lambda: any(result.open for result in simulation.coordinator.connectivity.by_node.values()))

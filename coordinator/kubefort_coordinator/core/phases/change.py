@@ -22,12 +22,12 @@ from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines
 
-from kubefort_coordinator.core.checks import changed_pods, etcd_members, host_health, vip
-from kubefort_coordinator.core.checks.changed_pods import PodsWatch
+from kubefort_coordinator.core.checks import etcd_members, host_health, vip
 from kubefort_coordinator.core.checks.startup import ChangeVerdict, StabilityWatch, StartupWatch
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Wait, wait_concurrently
-from kubefort_coordinator.core.phases import cordon, pod_uptime
+from kubefort_coordinator.core.phases import changed_pods, cordon, pod_uptime
+from kubefort_coordinator.core.phases.changed_pods import PodsWatch
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
 

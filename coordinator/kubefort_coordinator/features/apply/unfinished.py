@@ -40,8 +40,10 @@ def _is_held_up(record: OperationRecord, coordinator: Coordinator) -> bool:
     for host in coordinator.hosts.members():
         status = coordinator.sessions.status_of(host.name)
         is_unhealthy = status is not None and not status.healthy
+        pods = coordinator.connectivity.by_node.get(host.name)
+        has_broken_pods = pods is not None and pods.broken(record.worked.get(host.name, ())) is not None
         # Abandoning a control-plane host in the middle of a restart is safe: the next rollout begins with it.
-        if host.attempt is not None and (host.attempt.failure or is_unhealthy):
+        if host.attempt is not None and (host.attempt.failure or is_unhealthy or has_broken_pods):
             return True
     return False
 

@@ -316,11 +316,11 @@ def warnings(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[s
     return ()
 
 
-async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) -> list[Loss]:
+async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) -> list[str | Loss]:
     """Return the services and data that the cluster loses with the new settings."""
     old = coordinator.records.require_cluster().cluster
     new = with_fields(old, arguments.fields)
-    losses = []
+    losses: list[str | Loss] = []
 
     # Only the operator knows whether an add-on replaces kube-proxy or CoreDNS.
     purposes = {"kube-proxy": "reach Services", "coredns": "resolve names"}

@@ -81,9 +81,9 @@ def require_agents_that_read(new: Cluster, coordinator: Coordinator) -> None:
 
 
 def _without_unaffected_workers(arguments: ConfigureArguments, coordinator: Coordinator) -> ConfigureArguments:
-    """Leave out of `hosts` the workers that a change of only pools does not touch, so that they may be paused."""
-    changes_pools = arguments.node_pools is not None or bool(arguments.host_pools)
-    if not changes_pools or arguments.components or arguments.fields:
+    """Leave out of `hosts` the workers that a change of only pools or Nodes does not touch, so they may be paused."""
+    changes_some_hosts = arguments.node_pools is not None or bool(arguments.host_pools or arguments.nodes)
+    if not changes_some_hosts or arguments.components or arguments.fields:
         return arguments
     workers = {host.name for host in coordinator.hosts.members() if host.role == WORKER}
     unaffected = workers.difference(arguments.host_pools, arguments.kubelets, arguments.nodes)

@@ -42,6 +42,15 @@ def _recent_results(coordinator: Coordinator, rollout: OperationRecord, names: l
     return {name: stored[name] for name in names if name in stored and stored[name].at > cutoff}
 
 
+def _worked_before_earlier_rollout(coordinator: Coordinator, name: str) -> tuple[Step, ...]:
+    """Return what worked on a host before a rollout that has left it cordoned or half changed; otherwise ()."""
+    host = coordinator.records.require_host(name)
+    if host.cordon and host.cordon.needs:
+        return host.cordon.needs
+    recorded = [operation.worked[name] for operation in coordinator.records.operations() if name in operation.worked]
+    return recorded[-1] if host.attempt and recorded else ()
+
+
 @dataclass(frozen=True)
 class RecordConnectivity(BatchPhase):
     """Record what works on a sample of `hosts` before they change. It never waits, and a resume keeps the record.
@@ -75,12 +84,8 @@ class RecordConnectivity(BatchPhase):
         slow = []
         for name in names:
             result = results.get(name)
-            node_cordon = coordinator.records.require_host(name).cordon
-            if node_cordon and node_cordon.needs:
-                # An earlier rollout may have broken the node, so require what worked before that one.
-                worked[name] = node_cordon.needs
-            else:
-                worked[name] = result.worked if result else ()
+            # An earlier rollout may have broken the node.
+            worked[name] = _worked_before_earlier_rollout(coordinator, name) or (result.worked if result else ())
             if result and any(fault.kind == "slow" for fault in result.faults):
                 slow.append(name)
         coordinator.records.put_operation(replace(_running_rollout(coordinator), worked=worked))

@@ -18,7 +18,8 @@ from kubefort.model.operations.operation import (
 )
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, LoadBalancer, Role, Taint, VirtualIP
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.apply.diff import Changes, changes
+from kubefort_coordinator.features.apply.diff import changes
+from kubefort_coordinator.features.apply.differences import Changes
 
 AUDIT = ComponentSettings(extra_args={"audit-log-maxage": "30"})
 CLUSTER = Cluster(
