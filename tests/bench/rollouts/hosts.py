@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import time
+import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -75,6 +76,11 @@ class ReportingHost(Host):
                 await self._shared.write(fleet_pb2.ConnectRequest(status=document.encode(status)))
 
 
+def _started_kubelet() -> Condition:
+    """Return the condition of a healthy kubelet with a new process."""
+    return Condition("kubelet", ok=True, process=uuid.uuid4().hex)
+
+
 def _is_in_force(setting: Setting, cluster: Cluster) -> bool:
     if setting.section == "files":
         return any(file.path == setting.key for file in cluster.files)
@@ -95,7 +101,7 @@ class Agent:
         self._is_registered = False
         self._settings: tuple[SettingName, ...] = ()
         self._crash_loop: asyncio.Task[None] | None = None
-        self._condition = Condition("kubelet", ok=True)
+        self._condition = _started_kubelet()
         self._restarts = itertools.count(1)
         self._status: NodeStatus | None = None
         host.fault = self._apply
@@ -123,6 +129,8 @@ class Agent:
     def _change_settings(self, cluster: Cluster) -> None:
         settings = tuple(name for name in self._history.applied if _is_in_force(SETTINGS[name], cluster))
         if settings != self._settings:
+            if any(SETTINGS[name].section == "kubelet" for name in set(settings) ^ set(self._settings)):
+                self._condition = _started_kubelet()
             self._settings = settings
             self._history.settings.append(HostSettings(time.time(), self._host.name, names=settings))
             self._suffer(harm_of(settings, is_worker=self._host.name != CONTROL_PLANE))
@@ -131,7 +139,6 @@ class Agent:
         """End the harm of the last settings, and begin that of the new ones. Running pods are never affected."""
         if self._crash_loop is not None:
             self._crash_loop.cancel()
-        self._condition = Condition("kubelet", ok=True)
         if harm == "kubelet-crashes":
             self._crash_loop = self._tasks.create_task(self._keep_crashing())
         self._host.fails = {"pod", "service", "dns"} if harm == "pods-are-unreachable" else set()
@@ -157,7 +164,7 @@ class Agent:
                 )
             )
             await asyncio.sleep(CRASHING_DOWN_S)
-            await self._report(Condition("kubelet", ok=True))
+            await self._report(_started_kubelet())
 
     async def _report(self, condition: Condition) -> None:
         assert self._status is not None
