@@ -46,6 +46,7 @@ from kubefort_agent.core.reconcile.ledger import file_type
 from kubefort_agent.desired import DESIRED
 from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
+from kubefort_agent.system.loaded_files import LoadedFile
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.core.operations.registry import operation_types, planners
 from kubefort_coordinator.core.rules.health import BatchBaseline, WorkloadBaseline
@@ -116,6 +117,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/agent-shutdown": Countdown,
     "files/agent-shutdown-pods": dict[str, pod_stop.StopOrder],
     "files/agent-pace": SavedPace,
+    "files/agent-loaded": dict[str, LoadedFile],
     "files/agent-routes": RouteTable,
     "files/agent-edit": config_edits.ConfigEditRecord,
     "files/agent-ledger": file_type(DESIRED.undo_steps),

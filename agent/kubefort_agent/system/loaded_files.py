@@ -4,9 +4,8 @@ import hashlib
 from pathlib import Path
 
 import msgspec
-from kubefort.system import files
+from kubefort.system import files, paths
 
-RECORD = Path("/var/lib/kubefort/loaded-files.json")
 ABSENT = ""
 """The digest of a file that does not exist."""
 
@@ -32,13 +31,13 @@ class LoadedFile(msgspec.Struct, frozen=True):
 def read(root: Path) -> dict[str, LoadedFile]:
     """Return the record, by path. One that is missing or damaged is empty. Raises OSError."""
     try:
-        return msgspec.json.decode(_local(root, RECORD).read_bytes(), type=dict[str, LoadedFile])
+        return msgspec.json.decode(_local(root, paths.LOADED_FILES).read_bytes(), type=dict[str, LoadedFile])
     except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
         return {}
 
 
 def write(root: Path, record: dict[str, LoadedFile]) -> None:
-    files.write(_local(root, RECORD), msgspec.json.encode(record), 0o600)
+    files.write(_local(root, paths.LOADED_FILES), msgspec.json.encode(record), 0o600)
 
 
 def digest(root: Path, path: str) -> str:

@@ -117,7 +117,8 @@ def rollout_options(function: Command) -> Command:
     @duration_option(
         "--min-pod-uptime",
         defaults.MIN_POD_UPTIME_S,
-        "How long the pods that moved to the first worker must run before the second worker changes. 0 turns this off.",
+        "How long the pods on the first worker must run before the second changes, and those on the last hosts before "
+        "the end. 0 turns this off.",
         allow_zero=True,
     )
     @duration_option(

@@ -70,7 +70,7 @@ def _show_drift(context: click.Context, output: Output) -> None:
         if addon.pending:
             changes[f"add-on {addon.name}"] = [addon.pending]
     if drift := _drift_of_settings(context.obj):
-        changes["cluster"] = drift
+        changes["cluster settings"] = drift
     unknown_hosts = [host.name for host in overview.hosts if host.status is None or not host.connected]
 
     if output == "json":

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import psutil
 from kubefort.model.settings.host_files import is_unit_file, unit_of
+from kubefort.system import paths
 
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.host_files import OperatorFile
@@ -77,7 +78,7 @@ class SystemFiles(Resource):
         return LoadedFile(digest, loaded_digest, period, unit, wanted=path in self.paths)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
-        return (RestoreFile(str(loaded_files.RECORD)),)
+        return (RestoreFile(str(paths.LOADED_FILES)),)
 
 
 def _is_older_than_period(host: Host, path: str, unit: str) -> bool:

@@ -244,7 +244,7 @@ class HealthGate(Phase):
         tolerant: Compare with what RecordProblems found, and not with the baseline of CheckCluster.
         uncordon: First release `hosts` if they are still cordoned since a pause. Pods may be waiting for them.
         next_batch: If none of its hosts needs a change, the gate does not wait. It is empty for a final gate.
-        reports_spread: It is the final gate of a rollout that drains. It runs the uptime check on the last hosts, and
+        ends_drains: It is the final gate of a rollout that drains. It runs the uptime check on the last hosts, and
             names the workloads that the drains have left on one node.
     """
 
@@ -253,7 +253,7 @@ class HealthGate(Phase):
     previous: tuple[str, ...] = ()
     tolerant: bool = False
     uncordon: bool = False
-    reports_spread: bool = False
+    ends_drains: bool = False
     next_batch: NextBatch = field(default_factory=NextBatch, compare=False, repr=False)
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
     name: ClassVar[str] = GATE
@@ -377,7 +377,7 @@ class HealthGate(Phase):
     async def _concentrated_workloads(self, coordinator: Coordinator, view: View | None) -> list[str]:
         """Return a warning for each workload that the drains have left on one node."""
         baseline = pods_gate.baseline(coordinator)
-        if view is None or baseline is None or not self.reports_spread:
+        if view is None or baseline is None or not self.ends_drains:
             return []
         view = await reader.with_owners(coordinator.kubernetes(), view, health.concentrated_workloads(view, baseline))
         return first_lines(health.concentrated(view, baseline))
@@ -467,7 +467,7 @@ class HealthGate(Phase):
     async def _uptime_blocker(self, coordinator: Coordinator, view: View) -> str | None:
         """Return which pod on the last changed hosts has yet to run for long enough, or None."""
         is_soaking = self.watch.healthy_since is not None  # the check has passed, and a later pod must not undo that
-        if not self.reports_spread or is_soaking:
+        if not self.ends_drains or is_soaking:
             return None
         wait = await pod_uptime.last_batch_blocker(coordinator, view, self.watch.uptimes)
         if wait:

@@ -255,7 +255,7 @@ class _GatePlanner:
             settings=self._settings_before(end),
             previous=self._previous_batch(end),
             tolerant=not self.require_healthy,
-            reports_spread=self.drains,
+            ends_drains=self.drains,
         )
 
     def _previous_batch(self, position: int) -> Batch:

@@ -48,7 +48,7 @@ class Changes:
             self.values.append(Difference(path, shown_old, shown_new))
 
     def _shown(self, path: str, value: object) -> object:
-        if self.is_admin or value in (None, _NOT_SET) or _is_public(path):
+        if self.is_admin or value is None or value is _NOT_SET or _is_public(path):
             return _masked(path, msgspec.to_builtins(value))
         return HIDDEN
 

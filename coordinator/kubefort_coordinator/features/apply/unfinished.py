@@ -8,7 +8,7 @@ from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.features.apply.differences import Changes
 
 _CONCURRENT_KINDS = ("power-settings",)
-"""These run beside a waiting rollout, so a file that needs one first leaves that rollout alone."""
+"""These run concurrently with a waiting rollout, so a file that needs one first leaves that rollout alone."""
 
 
 def withdrawn(changes: Changes, coordinator: Coordinator, request: str) -> list[OperationRecord]:
@@ -25,8 +25,8 @@ def withdrawn(changes: Changes, coordinator: Coordinator, request: str) -> list[
         if record.request.partition(":")[0] != "apply" or state.kind.startswith("upgrade"):
             continue
         if state.status == "running":
-            runs_beside = bool(kinds) and kinds[0] in _CONCURRENT_KINDS
-            if record.request != request and not runs_beside and _is_held_up(record, coordinator):
+            is_concurrent = bool(kinds) and kinds[0] in _CONCURRENT_KINDS
+            if record.request != request and not is_concurrent and _is_held_up(record, coordinator):
                 earlier.append(record)
         elif state.status in ("paused", "failed") and state.kind == "configure" and "configure" not in kinds:
             if not journal.superseded_by(record, operations):

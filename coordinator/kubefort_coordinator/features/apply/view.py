@@ -82,7 +82,15 @@ def _file_sources(file: ClusterFile) -> list[str]:
 
 def secret_values(coordinator: Coordinator) -> list[str]:
     """Return the values that `of_cluster` replaces with references."""
-    return list(_redacted_file(coordinator, shows_content=True).secrets_by_reference.values())
+    secrets = []
+
+    def collect(keys: KeyPath, text: str) -> str:
+        if _is_redacted(keys, text, shows_content=True):
+            secrets.append(text)
+        return text
+
+    _map_strings(_running_data(coordinator), collect)
+    return secrets
 
 
 def unknown_hosts(coordinator: Coordinator) -> tuple[str, ...]:
@@ -117,17 +125,13 @@ def _kubelet_in_version(kubelet: HostKubelet, version: str) -> HostKubelet:
 
 def _redacted_file(coordinator: Coordinator, *, shows_content: bool = False) -> _RedactedFile:
     """Return the cluster.yaml of the running cluster, in which each secret is replaced with a reference."""
-    cluster = coordinator.records.require_bootstrapped_cluster().cluster
-    cluster, members = in_effect(cluster, coordinator.hosts.members())
-    data = _as_data(cluster, members)
+    data = _running_data(coordinator)
     secrets_by_reference: dict[str, str] = {}
     # Every coordinator and every backup has the first version of this key, also after a rotation.
     digest_key = hmac.digest(coordinator.pki.secret("pki/sa.key"), b"references in cluster.yaml", "sha256")
 
     def redact(keys: KeyPath, text: str) -> str:
-        if _is_public(keys) or host_files.is_stored(text) or not is_secret(keys, text):
-            return text
-        if shows_content and keys[-2:] == ("files", "content") and not has_credential(text):
+        if not _is_redacted(keys, text, shows_content=shows_content):
             return text
         digest = hmac.digest(digest_key, text.encode(), "sha256").hex()
         reference = host_files.STORED + digest[:_REFERENCE_DIGEST_LENGTH]
@@ -135,6 +139,17 @@ def _redacted_file(coordinator: Coordinator, *, shows_content: bool = False) -> 
         return reference
 
     return _RedactedFile(_map_strings(data, redact), secrets_by_reference)
+
+
+def _running_data(coordinator: Coordinator) -> Object:
+    cluster = coordinator.records.require_bootstrapped_cluster().cluster
+    return _as_data(*in_effect(cluster, coordinator.hosts.members()))
+
+
+def _is_redacted(keys: KeyPath, text: str, *, shows_content: bool) -> bool:
+    if _is_public(keys) or host_files.is_stored(text) or not is_secret(keys, text):
+        return False
+    return not shows_content or keys[-2:] != ("files", "content") or has_credential(text)
 
 
 def _is_public(keys: KeyPath) -> bool:

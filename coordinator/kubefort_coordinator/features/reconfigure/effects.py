@@ -18,8 +18,7 @@ from kubefort_coordinator.core.desired.render import cluster_of, with_fields, wi
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.reconfigure.node_pools import with_new_pools
 
-UNDER_PODS = frozenset({"files", "sysctls", "kernel_modules", "pod_mtu"})
-"""The cluster fields that can break pods even if no component restarts. No path or value counts as harmless."""
+UNDER_PODS = frozenset(name for name, setting in SETTINGS.items() if setting.affects_pods)
 _INTERRUPT_TRAFFIC = frozenset({"bgp", "pod_mtu"})
 """The cluster fields whose change disturbs a worker although none of its components restarts."""
 

@@ -355,6 +355,7 @@ class Setting(NamedTuple):
         public: Whether every role sees the value in full, because it cannot hold a credential.
         adopt: Whether `kfctl adopt --config` accepts another value than the one that it discovered.
         kept: Why a list keeps its entries if a complete cluster.yaml omits it. With None, it gets its default.
+        affects_pods: Whether a change can break pods even if no component restarts. No value counts as harmless.
     """
 
     change: Literal["never", "at-once", "rollout", "operation"] = "never"
@@ -364,6 +365,7 @@ class Setting(NamedTuple):
     public: bool = False
     adopt: bool = False
     kept: str | None = None
+    affects_pods: bool = False
 
 
 _CONTROL_PLANE = ("kube-apiserver", "kube-controller-manager", "kube-scheduler")
@@ -452,7 +454,7 @@ class Cluster(Document, frozen=True):
     """Store for the coordinator state. `etcd` runs [a coordinator on every control-plane
     host](../tasks/three-coordinators.md), and `sqlite` runs one. `auto` switches to `etcd` once there are three
     control-plane hosts, unless etcd is external."""
-    files: Annotated[tuple[HostFile, ...], Setting("rollout", kept="they can hold keys")] = ()
+    files: Annotated[tuple[HostFile, ...], Setting("rollout", kept="they can hold keys", affects_pods=True)] = ()
     """[Files](../tasks/files.md) to write on the hosts and mount into components.
 
     Example: [{path: /etc/kubernetes/audit-policy.yaml, source: audit-policy.yaml}]
@@ -532,7 +534,7 @@ class Cluster(Document, frozen=True):
     pod_tunnel: Annotated[Literal["auto", "always"], Setting(public=True)] = "auto"
     """With `always`, `podNetwork: routed` uses its tunnel between neighbors too. Choose it if the network drops packets
     with the addresses of pods, as a cloud's port security or source check does."""
-    pod_mtu: Annotated[int, Setting("rollout", public=True)] = 0
+    pod_mtu: Annotated[int, Setting("rollout", public=True, affects_pods=True)] = 0
     """[MTU of pods](host-network.md#mtu) with `podNetwork: routed`, from 1280 to 65535. With 0, each host derives it
     from its routes, up to 1500."""
     node_pools: Annotated[
@@ -543,13 +545,13 @@ class Cluster(Document, frozen=True):
 
     Example: [{name: gpu, taints: [{key: gpu, effect: NoSchedule}], kubelet: {maxPods: 30}}]
     """
-    sysctls: Annotated[dict[str, str | None], Setting("rollout", public=True)] = {}
+    sysctls: Annotated[dict[str, str | None], Setting("rollout", public=True, affects_pods=True)] = {}
     """[Kernel parameters](../tasks/kernel-settings.md) that every host sets at once and at each boot. With `null`, a
     parameter is not set, and gets back the value that it had before.
 
     Example: {vm.max_map_count: "1048576"}
     """
-    kernel_modules: Annotated[tuple[str, ...], Setting("rollout", public=True)] = ()
+    kernel_modules: Annotated[tuple[str, ...], Setting("rollout", public=True, affects_pods=True)] = ()
     """[Kernel modules](../tasks/kernel-settings.md) that every host loads at once and at each boot, before it sets
     `sysctls`. A module that you remove stays loaded until the next boot.
 

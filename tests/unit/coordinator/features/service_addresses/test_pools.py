@@ -183,7 +183,8 @@ def test_apply_replaces_the_pools(coordinator: Coordinator) -> None:
     pool = f"{{name: public, addresses: [{PUBLIC}, '{SIX}'], mode: bgp, autoAssign: false}}"
     content = f"apiVersion: kubefort.dev/v1\nkind: Cluster\nserviceLoadBalancer: {{pools: [{pool}]}}\n"
     steps = planner.plan(ApplyArguments(content=content.encode(), name="f"), coordinator)
-    assert steps.operations == (("service-pool", ServicePoolArguments(ServiceLoadBalancer(pools=(ROUTED,)))),)
+    with_omitted_addresses = ServiceLoadBalancer(addresses=("192.0.2.200",), pools=(ROUTED,))
+    assert steps.operations == (("service-pool", ServicePoolArguments(with_omitted_addresses)),)
 
 
 @pytest.mark.parametrize(
