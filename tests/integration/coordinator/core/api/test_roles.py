@@ -76,7 +76,7 @@ async def test_operator_manages_workers_but_cannot_reach_admin(running: Running)
     assert sum(each.count for each in refused if each.details["required"] == "admin") == len(forbidden)
 
 
-async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path) -> None:
+async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     world, coordinator = running.world, running.world.coordinator
     await running.bootstrap(HOSTS)
     await world.hosts[0].stop()
@@ -135,9 +135,11 @@ async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path) -> N
         assert overview.cluster is not None
         assert overview.cluster.kubernetes_version == cluster.kubernetes_version
     credentials.save(tmp_path / "kfctl.json", credentials.admitted(world.fleet_address, viewer))
-    (tmp_path / "cluster.yaml").write_text("not even read as settings")
-    with pytest.raises(Refused):
-        await asyncio.to_thread(apply.show, tmp_path / "kfctl.json", tmp_path / "cluster.yaml", Sources(), "json")
+    (tmp_path / "cluster.yaml").write_text("apiVersion: kubefort.dev/v1\nkind: Cluster\ncomplete: true\n")
+    await asyncio.to_thread(apply.show, tmp_path / "kfctl.json", tmp_path / "cluster.yaml", Sources(), "json")
+    plan = capsys.readouterr().out
+    assert "removals" in plan
+    assert "s3cr3t" not in plan
 
 
 async def test_new_operator_keeps_the_private_key(world: World, tmp_path: Path) -> None:

@@ -20,7 +20,9 @@ from tests.support.signing import key_pair, sign
 
 async def apply(running: Running, who: Identity | None = None, **settings: object) -> None:
     content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
-    request = control_pb2.StartPlanRequest(kind="apply", arguments=document.encode(ApplyArguments("f", content)))
+    request = control_pb2.StartPlanRequest(
+        kind="apply", arguments=document.encode(ApplyArguments("f", content, yes=True))
+    )
     async with running.world.control(who) as stub:
         plan = document.decode((await stub.StartPlan(request, timeout=LONG)).plan, Plan, "plan")
     for operation in plan.operations:

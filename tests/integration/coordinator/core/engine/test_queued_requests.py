@@ -290,7 +290,8 @@ async def test_a_new_version_in_the_view_shows_the_plan_and_upgrades_through_eac
     assert (code, shown) == (
         0,
         {"changed": True, "differences": [f"kubernetesVersion: {OLD} -> {NEW}"], "operations": []}
-        | {"removals": [], "kept": []},
+        | {"changes": [{"path": "kubernetesVersion", "old": OLD, "new": NEW}]}
+        | {"removals": [], "kept": [], "unchecked": [], "unknown": []},
     )
     assert not cluster.running.world.coordinator.bundles.has(MIDDLE)
 
@@ -350,7 +351,8 @@ async def test_settings_are_checked_for_the_new_version_and_go_first_if_the_upgr
     coordinator.publisher.update_cluster(cluster=settings)
 
     assert await kinds("v1.31.1", new_only | {"etcd": {"runMode": "systemd"}}) == ["convert", "upgrade", "configure"]
-    assert await kinds("v1.30.2", flags("etcd")) == ["configure", "upgrade"]
+    without_old_flag = {"etcd": {"extraArgs": dict.fromkeys(old_only.extra_args)}}
+    assert await kinds("v1.30.2", without_old_flag) == ["configure", "upgrade"]
     for version, components, reason in (
         ("v1.30.1", new_only, "needs Kubernetes 1.31"),
         ("v1.31.1", flags("kube-apiserver", cloud_provider_gce_l7lb_src_cidrs="10.0.0.0/8"), "does not support"),

@@ -50,7 +50,7 @@ async def apply(running: Running, *entries: dict[str, Any], **settings: Any) -> 
     file = world.directory / "cluster.yaml"
     file.write_text(json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "hosts": entries, **settings}))
     async with Client(Operator(world.fleet_address, world.operator)) as client:
-        plan = await kfctl_apply.send(client, file, dry_run=False)
+        plan = await kfctl_apply.send(client, file, dry_run=False, flags=replace(kfctl_apply.NO_FLAGS, yes=True))
     assert [(await running.end(each.id)).status for each in plan.operations] == ["succeeded"] * len(plan.operations)
     return plan
 
