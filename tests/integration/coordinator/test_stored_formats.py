@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 from kfctl.api import credentials
+from kubefort.config.loader import ClusterFile
 from kubefort.migrations import chain, v2
 from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.operation import DrainSettings
@@ -70,9 +71,14 @@ def assert_same(subject: str, rows: list[dict[str, Any]], frozen: FrozenCluster)
 
 def assert_contains(new: Any, old: Any) -> None:
     """Compare two documents, of which the new one may have further keys at any level."""
+    if isinstance(new, msgspec.Struct):  # unlike its JSON, it has the defaults
+        new = {field.encode_name: getattr(new, field.name) for field in msgspec.structs.fields(new)}
     if isinstance(old, dict):
         for key, value in old.items():
             assert_contains(new[key], value)
+    elif isinstance(old, list):
+        for new_item, old_item in zip(new, old, strict=True):
+            assert_contains(new_item, old_item)
     else:
         assert new == old
 
@@ -131,7 +137,7 @@ def test_a_coordinator_serves_the_state(frozen: FrozenCluster, tmp_path: Path) -
         old_settings = frozen.reported["settings"]
         if manifests := old_settings.pop("podNetworkManifests", None):
             old_settings["addons"].insert(0, {"name": "pod-network", "manifests": manifests, "wait": False})
-        assert_contains(kfctl(simulation, "config", "view"), old_settings)
+        assert_contains(msgspec.convert(kfctl(simulation, "config", "view"), ClusterFile), old_settings)
 
         last_backup = backup_coverage.last_backup(coordinator.directory, coordinator.records)
         assert last_backup is not None

@@ -90,7 +90,7 @@ async def test_only_an_admin_sees_secrets(running: Running, tmp_path: Path, caps
         files=(HostFile("/etc/a", content="user: a\npassword: s3cr3t-file"),),
         registries={"r": Registry(mirrors=("https://u:s3cr3t-mirror@r",), username="s3cr3t-user")},
         proxy=Proxy("http://u:s3cr3t-proxy@p"),
-        etcd_snapshots=EtcdSnapshots(s3=S3("b", "https://u:s3cr3t-s3@s3")),
+        etcd_snapshots=EtcdSnapshots(s3=S3("bucket", "https://u:s3cr3t-s3@s3")),
         kubelet={"a": "s3cr3t-kubelet"},
     )
     coordinator.records.put_cluster(msgspec.structs.replace(record, cluster=cluster))

@@ -595,9 +595,10 @@ async def test_the_plan_names_the_generated_values_that_it_replaces(site: Site) 
     ]
     with pytest.raises(Refused):
         await site.start(renamed, yes=False)
-    (loss,) = (await site.start(renamed, dry_run=True)).operations[0].losses
+    planned = await site.start(renamed, dry_run=True)
+    (loss,) = planned.operations[0].losses
     assert (loss.kind, (await site.get("Secret", "database"))["data"]) == ("credentials", before)
-    await site.apply(renamed, yes=False, confirmed=(loss.message,))
+    await site.apply(renamed, yes=False, confirmed=(*planned.removals, loss.message))
     assert (await site.get("Secret", "database"))["data"] != before
 
     objects = config_map("a", seed="{{ randAlphaNum 20 }}"), PAGE, thing("Secret", "fixed", stringData={"a": "b"})

@@ -86,7 +86,7 @@ class Site:
 
     def start(self, **settings: Any) -> Plan:
         file = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
-        world, arguments = self.running.world, ApplyArguments("cluster.yaml", file, gate=QUICK_GATE)
+        world, arguments = self.running.world, ApplyArguments("cluster.yaml", file, gate=QUICK_GATE, yes=True)
         return planner.start(PLANNERS["apply"], arguments, world.server.runner, world.coordinator)
 
     async def apply(self, status: str = "succeeded", **settings: Any) -> OperationState:
@@ -145,7 +145,7 @@ async def test_an_address_for_bgp_is_added_changed_and_removed_but_does_not_chan
             assert ended.status == "succeeded", ended.error
         site.assert_serves_only(address, address)
     with pytest.raises(Refused):
-        site.start(vip={"address": A})
+        site.start(vip={"address": A, "mode": "layer2"})
     await site.apply(vip=None, endpoint="")
     await site.apply(vip={"address": A})
     site.assert_serves_only(A, A)

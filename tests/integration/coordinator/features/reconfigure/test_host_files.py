@@ -10,7 +10,7 @@ from kubefort.model import document
 from kubefort.model.operations.operation import ApplyArguments, ConfigureArguments
 from kubefort.model.settings.host_files import secret_name, sources
 from kubefort_coordinator.core.operations import stored_files
-from kubefort_coordinator.features.apply import planner
+from kubefort_coordinator.features.apply import planner, view
 
 from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
 
@@ -68,7 +68,7 @@ async def test_changed_password_reaches_workers_and_the_old_one_is_deleted(runni
     (name,) = map(secret_name, sources(coordinator.publisher.spec("w-1").cluster))
     assert coordinator.credentials.secret(name, "w-1") == b"SECRET-2"
     assert coordinator.pki.stored_files() == {name}
-    await apply(running, b"unused", registries={})
+    await apply(running, b"unused", **view.of_cluster(coordinator) | {"registries": {}})
     assert coordinator.pki.stored_files() == set()
 
 

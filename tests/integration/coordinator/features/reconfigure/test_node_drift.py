@@ -126,7 +126,7 @@ async def test_what_the_file_removes_or_changes_is_not_restored(cluster: Running
     settings = {"nodePools": [POOL | {"taints": []}], "hosts": worker(labels={"disk": "nvme"}, taints=[])}
     repairs = [line for line in (await plan(cluster, **settings)).differences if line.startswith("nodes.")]
     assert [line.partition(":")[0] for line in repairs] == ["nodes.w-1.labels.tier", f"nodes.w-1.labels.{POOL_LABEL}"]
-    await apply(cluster, (), **settings)
+    await apply(cluster, (await plan(cluster, **settings)).removals, **settings)
     assert (node(cluster)["metadata"]["labels"], node(cluster)["spec"]["taints"]) == (LABELS | {"disk": "nvme"}, [])
 
 
@@ -164,7 +164,7 @@ async def test_nodes_that_cannot_be_read_block_nothing(
     if fault == "silence":
         monkeypatch.setattr(node_drift, "TIMEOUT_S", 0.01)
     planned = await plan(cluster)
-    assert (planned.operations, [line.startswith("not checked") for line in planned.warnings]) == ((), [True])
+    assert (planned.operations, len(planned.unchecked)) == ((), 1)
     await apply(cluster, etcdSnapshots={"retention": 50})
 
 
@@ -193,11 +193,11 @@ async def test_a_no_execute_taint_needs_consent_that_outlasts_its_pods(
     (line,) = [line for line in planned.differences if "default/" in line]
     assert ("default/a-while" in line, line.count("default/"), line.isprintable()) == (True, 10, True)
     with pytest.raises(grpc.aio.AioRpcError) as refused:
-        await start(cluster, settings, dry_run=False)
+        await start(cluster, settings, dry_run=False, confirmed=planned.removals)
     assert refused.value.code() == grpc.StatusCode.PERMISSION_DENIED
 
     pods[:] = [pod("later", "w-1")]
-    assert (await start(cluster, settings, dry_run=False, confirmed=(loss.message,))).operations
+    assert (await start(cluster, settings, dry_run=False, confirmed=(*planned.removals, loss.message))).operations
 
 
 async def test_pods_that_cannot_be_read_are_a_loss(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -59,6 +59,10 @@ def plan(running: Running, settings: dict[str, Any], license: bytes = b"LICENSE-
     return planner.plan(ApplyArguments("f", content, stored, gate=IMPATIENT, **options), coordinator)
 
 
+def exported(running: Running) -> dict[str, Any]:
+    return dict(json.loads(json.dumps(view.of_cluster(running.world.coordinator))))
+
+
 async def run(running: Running, kind: str, request: Any) -> OperationState:
     return await running.end((await running.start(kind, request)).id)
 
@@ -237,8 +241,8 @@ async def test_unknown_pool_and_removal_of_a_pool_in_use_are_refused(pools: Runn
 
 
 async def test_view_changes_nothing_and_omissions_follow_the_usual_rules(pools: Running) -> None:
-    viewed = json.loads(json.dumps(view.of_cluster(pools.world.coordinator)))
-    assert "INLINE-DISK" not in json.dumps(viewed)
+    viewed = exported(pools)
+    assert "INLINE-DISK" in json.dumps(viewed)
     assert plan(pools, viewed).operations == ()
     assert plan(pools, {"hosts": [worker("gpu-1")]}).operations == ()
 
@@ -248,7 +252,7 @@ async def test_view_changes_nothing_and_omissions_follow_the_usual_rules(pools: 
     del next(host for host in viewed["hosts"] if host["name"] == "gpu-1")["pool"]
     assert plan(pools, viewed).removals == ("hosts.gpu-1.pool",)
     changed_content = {**DISK, "files": [{"path": "/etc/disk/key", "content": "INLINE-NEW"}]}
-    assert "INLINE" not in "".join(plan(pools, {"nodePools": [GPU, changed_content]}).differences)
+    assert "+INLINE-NEW" in "".join(plan(pools, {"nodePools": [GPU, changed_content]}).differences)
 
 
 async def test_skipped_host_keeps_its_pool_and_its_file_until_the_next_apply(pools: Running) -> None:
@@ -286,7 +290,7 @@ async def test_hosts_keep_their_taints_while_they_trade_them_for_those_of_a_pool
     for name in names:
         await join(empty, name)
     await apply(empty, {"hosts": [worker(name, labels={"card": "a", "x": ""}, taints=[GPU_TAINT]) for name in names]})
-    moved = {"nodePools": [GPU], "hosts": [worker(name, pool="gpu", labels={}, taints=[]) for name in names]}
+    moved = exported(empty) | {"nodePools": [GPU], "hosts": [worker(name, pool="gpu") for name in names]}
     paused = await stop_at(empty, "gpu-2", moved)
     assert on_node(empty, "gpu-2") == ({"card": "a"}, ["gpu"])
     await resume(empty, paused)
@@ -303,7 +307,8 @@ async def test_skipped_host_keeps_the_taint_that_its_new_pool_would_give_it(pool
 
 async def test_rollout_resumes_after_it_has_removed_a_label_that_hid_the_pools(pools: Running) -> None:
     await apply(pools, {"hosts": [worker("gpu-2", labels={"card": "own"})]})
-    paused = await stop_at(pools, "plain-1", {"kubelet": {"maxPods": 50}, "hosts": [worker("gpu-2", labels={})]})
+    without_label = exported(pools) | {"kubelet": {"maxPods": 50}, "hosts": [worker("gpu-2", pool="gpu")]}
+    paused = await stop_at(pools, "plain-1", without_label)
     await resume(pools, paused)
     assert on_node(pools, "gpu-2")[0]["card"] == "a"
 

@@ -6,14 +6,13 @@ from typing import Any
 import grpc.aio
 import msgspec
 import pytest
-from kubefort.config import loader
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.hosts.status import Check, KubeletFiles
-from kubefort.model.operations.operation import ConfigureArguments
+from kubefort.model.operations.operation import ApplyArguments, ConfigureArguments
 from kubefort.model.settings.cluster import HostKubelet
 from kubefort_coordinator.core.engine.phase import Done
 from kubefort_coordinator.features.adopt.operation import CheckForLosses, KeepKubeletSettings
-from kubefort_coordinator.features.apply.diff import changes
+from kubefort_coordinator.features.apply import planner, view
 
 from tests.support.coordinator.running import QUICK_GATE, Running
 
@@ -21,10 +20,8 @@ from tests.support.coordinator.running import QUICK_GATE, Running
 async def apply(running: Running, **settings: Any) -> list[str]:
     """Apply a cluster.yaml, and return the hosts that were reconfigured."""
     coordinator = running.world.coordinator
-    cluster = coordinator.records.require_cluster().cluster
     content = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings}).encode()
-    file, named = loader.parse(content, "file", cluster)[0], loader.explicit_settings(content, "file")
-    ((kind, arguments),) = changes(cluster, coordinator.hosts.members(), file, named).operations
+    ((kind, arguments),) = planner.plan(ApplyArguments("file", content), coordinator).operations
     ended = await running.end((await running.start(kind, msgspec.structs.replace(arguments, gate=QUICK_GATE))).id)
     assert (ended.status, ended.error) == ("succeeded", "")
     return [phase.host for phase in ended.phases if phase.name == "reconfigure"]
@@ -38,7 +35,8 @@ async def test_host_settings_override_those_of_the_cluster(running: Running) -> 
     assert len(await apply(running, kubelet={"maxPods": 50, "failSwapOn": False})) == 4
     assert spec("cp-1").cluster.kubelet == {"maxPods": 50, "failSwapOn": False}
     assert spec("w-1").cluster.kubelet == {"maxPods": 42, "failSwapOn": False}
-    await apply(running, kubelet={}, hosts=[{"name": "w-1", "role": "worker", "kubelet": {}}])
+    exported = view.of_cluster(running.world.coordinator)
+    await apply(running, **exported | {"kubelet": {}, "hosts": [own | {"kubelet": {}}]})
     assert (spec("w-1").cluster.kubelet, spec("w-1").cluster.component("kubelet").flag("v")) == ({}, "2")
 
 
