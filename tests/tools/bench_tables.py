@@ -43,8 +43,7 @@ ASSUMPTIONS = {
     "tenant": "The attacks are bounded, and run under Pod Security's `baseline` on a cluster of two hosts.",
     "rollouts": (
         "The control plane is real, but agents and kubelets are [simulated](measured-method.md#generated-rollouts), "
-        "and timeouts are shortened to match. All clusters come from one seed. Two runs on an earlier build counted "
-        "faults, in one cluster at least through an error of the judge, which was then corrected."
+        "and timeouts are shortened to match. All clusters come from one seed."
     ),
 }
 """What a reader must know about each headline benchmark to judge its figures."""
@@ -196,9 +195,12 @@ ROWS = (
     ),
     Row(
         "rollouts",
-        "In generated rollouts: share of plans that were false alarms; other faults; "
-        "clusters that did not run to their end",
-        (Figure("false_alarms", goal=MAX_FALSE_ALARMS), Figure("other_faults", goal=0), Figure("unjudged", goal=0)),
+        "In generated rollouts: share of plans that were false alarms; applies that wrongly reported success; "
+        "other faults; clusters that did not run to their end",
+        (
+            Figure("false_alarms", goal=MAX_FALSE_ALARMS),
+            *(Figure(key, goal=0) for key in ("false_successes", "other_faults", "unjudged")),
+        ),
     ),
 )
 
