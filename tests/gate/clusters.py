@@ -116,3 +116,11 @@ def four_hosts_on_the_last_release(lab: Lab) -> Iterator[Operator]:
     operator.first.run("kfctl", "backup", self_upgrade.OLD_BACKUP, env=restores.SECRET, timeout=300)
     self_upgrade.copy_packages(operator.first)
     yield operator
+
+
+@contextmanager
+def four_hosts_from_a_file(lab: Lab) -> Iterator[Operator]:
+    operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
+    operator.build_from_file()
+    checks.deploy_echo(operator)
+    yield operator

@@ -5,7 +5,7 @@ import re
 from tests.gate.__main__ import SCENARIOS
 from tests.support.paths import REPOSITORY
 
-PROMISES = 15
+PROMISES = 16
 
 
 def test_each_promise_has_a_scenario_or_an_integration_test() -> None:
