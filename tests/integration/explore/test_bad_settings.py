@@ -10,6 +10,7 @@ from kubefort_coordinator.core.checks.startup import STABLE_S
 
 from tests.explore import steps
 from tests.explore.host import API_SERVER, BAD_CNI, BAD_POLICY, BAD_UNIT, KUBELET, KUBELET_ERROR, TOO_MUCH, Host
+from tests.explore.kubernetes import NOT_READY_S
 from tests.explore.simulation import Simulation, cluster
 
 POLICY = "/etc/kubernetes/audit.yaml"
@@ -194,6 +195,24 @@ def test_old_file_repairs_a_drop_in_that_fails_at_the_next_boot(simulation: Simu
     assert KUBELET in simulation.host(name).logs
     assert_repaired_by(simulation, OLD)
     assert rollout(simulation).status == "succeeded"
+
+
+@pytest.mark.parametrize("lead_s", [2, 6, 10])
+def test_old_file_repairs_a_drop_in_while_the_node_still_counts_as_ready(simulation: Simulation, lead_s: int) -> None:
+    """Kubernetes notices the failure `lead_s` after the repair has begun, which reaches the worker last."""
+    apply(simulation, DROP_IN)
+    simulation.settle()
+    simulation.loop.exact = True
+    died_at = simulation.loop.now
+    for line in ("die w2", "return w2"):
+        steps.take(simulation, line)
+    simulation.loop.run_for(died_at + NOT_READY_S - lead_s - simulation.loop.now)
+    assert KUBELET in simulation.host("w2").logs
+    apply(simulation, OLD)
+    run_until(simulation, lambda: rollout(simulation).status != "running")
+    assert rollout(simulation).status == "succeeded", rollout(simulation).error
+    simulation.loop.exact = False
+    assert_repaired_by(simulation, OLD)
 
 
 def test_old_file_repairs_a_drop_in_that_has_stopped_all_etcd_members() -> None:

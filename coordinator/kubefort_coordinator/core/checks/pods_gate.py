@@ -1,5 +1,6 @@
 """The gate `pods`: read the cluster, keep the running rollout's records, and apply core.rules.health to them."""
 
+import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
@@ -67,6 +68,27 @@ def with_ignored_workloads(drain: DrainSettings, gate: GateSettings) -> DrainSet
     return replace(drain, ignored_workloads=(*drain.ignored_workloads, *gate.ignored_workloads))
 
 
+def has_failed_node(coordinator: Coordinator, host: str) -> bool:
+    """Return whether a host's agent reports that the kubelet or the container runtime has failed.
+
+    Kubernetes keeps reporting such a node and its pods as Ready for about a minute.
+    """
+    conditions = (coordinator.sessions.condition_of(host, name) for name in ("kubelet", "containerd"))
+    return any(condition is not None and condition.failed for condition in conditions)
+
+
+def _without_stale_readiness(coordinator: Coordinator, view: View) -> View:
+    """Return a view in which no pod is ready on a node that had failed before the rollout, and has not recovered."""
+    running = running_rollout(coordinator)
+    if running is None or running.tolerated_problems is None:
+        return view
+    failed = {name for name in running.tolerated_problems.nodes if has_failed_node(coordinator, name)}
+    if not failed:
+        return view
+    pods = [dataclasses.replace(pod, is_ready=False) if pod.node in failed else pod for pod in view.pods]
+    return dataclasses.replace(view, pods=pods)
+
+
 def _running_kind(coordinator: Coordinator) -> str:
     """Return the kind of the running rollout, which is the key of its records; or "", which no rollout has."""
     running = running_rollout(coordinator)
@@ -127,6 +149,7 @@ async def record(
     With `everywhere`, it can affect the pods of all nodes.
     """
     now = coordinator.clock()
+    view = _without_stale_readiness(coordinator, view)
     changeable_owners = [owner for owner in view.by_owner if health.can_change(owner)]
     view = await reader.with_owners(coordinator.kubernetes(), view, changeable_owners)
     previous_batch = batch_baseline(coordinator)
@@ -183,7 +206,7 @@ async def waits(coordinator: Coordinator, view: View, next_batch: Collection[str
     at_stake = batch_baseline(coordinator)
     workloads = baseline(coordinator) or WorkloadBaseline(at_stake.kind)
     workloads = health.without_failing(view, workloads, coordinator.clock())
-    view = health.without_ignored(view, gate)
+    view = _without_stale_readiness(coordinator, health.without_ignored(view, gate))
 
     short_of_pods = health.short_of_pods(view, at_stake, gate)
     restarted = health.restarted_pods(view, workloads, next_batch)

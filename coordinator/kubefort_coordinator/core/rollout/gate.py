@@ -169,9 +169,15 @@ class RecordProblems(Phase):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         pods_gate.forget(coordinator)
+        # Otherwise a gate would wait for such a node, although only a later batch may repair it.
+        members = coordinator.hosts.members()
+        failed_nodes = tuple(host.name for host in members if pods_gate.has_failed_node(coordinator, host.name))
+        if failed_nodes:  # the record of the first batch's pods needs them
+            _update_rollout_record(coordinator, tolerated_problems=HealthBaseline(nodes=failed_nodes))
         problems, first_batch = await asyncio.gather(
             health_gates.measure_problems(coordinator, self.ignored), self._try_to_begin_first_batch(coordinator)
         )
+        problems = replace(problems, nodes=tuple(dict.fromkeys((*problems.nodes, *failed_nodes))))
         are_pods_unread = first_batch is None  # the API server did not answer
         if are_pods_unread and "pods" not in self.ignored:
             problems = replace(problems, unmeasured=tuple(sorted((*problems.unmeasured, "pods"))))
