@@ -1,6 +1,7 @@
 """Identify the process of each healthy component, because one that keeps exiting can pass a probe in between."""
 
 import contextlib
+import math
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -31,6 +32,7 @@ class ProcessIdentities:
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
         self._known: dict[str, _KnownProcess] = {}
+        self._last_exit_at = -math.inf
 
     def add(self, conditions: Iterable[Condition]) -> tuple[Condition, ...]:
         """Return the conditions with `process` set for each healthy component whose process can be found."""
@@ -42,15 +44,18 @@ class ProcessIdentities:
         return tuple(identified)
 
     def has_new_process(self) -> bool:
-        """Return whether a process was found so recently that it may be in a crash loop."""
+        """Return whether a process was found or has gone so recently that it may be in a crash loop."""
         now = time.monotonic()
+        if now - self._last_exit_at < ALIVE_S:  # it may have exited between its probe and the search for it
+            return True
         return any(now - process.found_at < ALIVE_S for process in self._known.values())
 
     def _process_of(self, name: str) -> _KnownProcess | None:
         known = self._known.get(name)
         if known is not None and self._start_ticks(known.pid) == known.start_ticks:
             return known
-        self._known.pop(name, None)
+        if self._known.pop(name, None) is not None:
+            self._last_exit_at = time.monotonic()
         with contextlib.suppress(OSError):
             pids = processes.masters(name, "", self._root) if name in BALANCERS else processes.named(name, self._root)
             for pid in pids:

@@ -25,4 +25,10 @@ def test_identity_changes_only_with_the_process(host: Host) -> None:
 
     shutil.rmtree(directory)
     assert identities.add(HEALTHY) == HEALTHY
+    assert identities.has_new_process(), "it has exited just after its probe"
+
+
+def test_component_that_never_had_a_known_process_is_not_new(host: Host) -> None:
+    identities = ProcessIdentities(host.root)
+    assert identities.add(HEALTHY) == HEALTHY
     assert not identities.has_new_process()
