@@ -128,11 +128,11 @@ JOURNEYS = (
         "bad-settings",
         clusters.four_hosts_from_a_file,
         (
-            bad_settings.a_kubelet_that_keeps_exiting_is_reverted,
-            bad_settings.a_file_that_stops_new_pods_reaches_one_host,
             bad_settings.doctor_names_a_drop_in_that_fails_at_boot,
             bad_settings.an_api_server_is_reverted_without_the_leader,
             bad_settings.good_settings_are_in_force_and_stay,
+            bad_settings.a_kubelet_that_keeps_exiting_is_reverted,
+            bad_settings.a_file_that_stops_new_pods_reaches_one_host,
         ),
     ),
 )
