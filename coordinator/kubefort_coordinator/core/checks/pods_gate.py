@@ -69,11 +69,18 @@ def with_ignored_workloads(drain: DrainSettings, gate: GateSettings) -> DrainSet
 
 
 def has_failed_node(coordinator: Coordinator, host: str) -> bool:
-    """Return whether a host's agent reports that the kubelet or the container runtime has failed.
+    """Return whether a host's agent shows that the kubelet or the container runtime has failed, or has not started.
 
     Kubernetes keeps reporting such a node and its pods as Ready for about a minute.
     """
-    conditions = (coordinator.sessions.condition_of(host, name) for name in ("kubelet", "containerd"))
+    status = coordinator.sessions.status_of(host)
+    if status is None:
+        return False
+    kubelet = status.condition("kubelet")
+    # After a boot, the agent reports no results until its first pass ends, which a dead runtime delays.
+    if not status.converged and (kubelet is None or not kubelet.ok):
+        return True
+    conditions = (kubelet, status.condition("containerd"))
     return any(condition is not None and condition.failed for condition in conditions)
 
 
