@@ -201,7 +201,12 @@ def good_settings_are_in_force_and_stay(operator: Operator) -> None:
     _repair(operator, old)
     assert _sysctl_values(operator) == old_values
     assert label_and_taints() == (None, [])
-    assert _changed_hosts(operator, before) == []
+    after = _traces(operator)
+    for name, lines in before.items():
+        changed = lines ^ after[name]
+        if name == worker.name:  # a taint is also in the flag --register-with-taints, so the kubelet restarts
+            changed = {line for line in changed if not line.startswith("kubelet ")}
+        assert changed == set()
 
 
 def _sysctl_values(operator: Operator) -> set[str]:
