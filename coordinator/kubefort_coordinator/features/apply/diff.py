@@ -43,7 +43,7 @@ from kubefort_coordinator.core.desired.load_balancers import default_endpoint, e
 from kubefort_coordinator.core.desired.render import run_modes
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.address_changes.host_addresses import with_endpoint
-from kubefort_coordinator.features.apply.differences import Changes, format_value
+from kubefort_coordinator.features.apply.differences import HIDDEN, Changes, format_value, has_credential
 
 _DISPLAYED_DIGEST_LENGTH = 12
 
@@ -383,16 +383,19 @@ def _note_files(plan: Changes, path: str, old: Sequence[HostFile], new: Sequence
     for file_path in old_by_path | new_by_path:
         before = old_by_path.get(file_path)
         after = new_by_path.get(file_path)
-        plan.note_nested(f"{path}.{file_path}", _with_digest_as_content(before), _with_digest_as_content(after))
         old_text = (before.content if before else None) or ""
         new_text = (after.content if after else None) or ""
+        plan.note_nested(f"{path}.{file_path}", _without_content(before, old_text), _without_content(after, old_text))
         if old_text != new_text:
             plan.note_text(old_text, new_text)
 
 
-def _with_digest_as_content(host_file: HostFile | None) -> HostFile | None:
+def _without_content(host_file: HostFile | None, old_text: str) -> HostFile | None:
+    """Return the entry with something short in place of its content, which differs if the content does."""
     if host_file is None or not host_file.content:
         return host_file
+    if has_credential(host_file.content):  # a digest would confirm a guess
+        return msgspec.structs.replace(host_file, content=HIDDEN if host_file.content == old_text else "(hidden, new)")
     digest = sha256(host_file.content.encode()).hexdigest()[:_DISPLAYED_DIGEST_LENGTH]
     return msgspec.structs.replace(host_file, content=f"sha256:{digest}")
 

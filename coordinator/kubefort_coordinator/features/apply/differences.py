@@ -19,7 +19,7 @@ _DIFF_HEADER_LINES = 2
 _PUBLIC_SETTINGS = {field.encode_name for field in msgspec.structs.fields(Cluster) if SETTINGS[field.name].public}
 _PUBLIC_PARTS = re.compile(
     r"etcdSnapshots\.(intervalHours|retention|recipients)$|components\.[^.]+\.runMode|[a-z-]+ on [^ ]+$"
-    r"|(hosts|nodePools)\.(?!.*\.(kubelet|kubeletExtraArgs|files|bmc)(\.|$))"
+    r"|nodes\.|(hosts|nodePools)\.(?!.*\.(kubelet|kubeletExtraArgs|files|bmc)(\.|$))"
 )
 """The paths within the other settings that every role may see, and a component's run mode on a host."""
 

@@ -71,10 +71,11 @@ def plan(arguments: ApplyArguments, coordinator: Coordinator) -> Steps:
     withdrawn = unfinished.withdrawn(changes, coordinator, request_id(PLANNER, arguments))
     withdrawals = [f"withdraw {unfinished.describe(record)}" for record in withdrawn]
     removals = resolved.removals
-    is_running = any(record.state.status == "running" and not record.pausing for record in withdrawn)
+    running = [record for record in withdrawn if record.state.status == "running" and not record.pausing]
     has_broken_host = any(host.attempt for host in coordinator.hosts.members())
-    if changes.values and is_running and not has_broken_host:
-        # A file that changes something else may be from someone who does not know of the waiting change.
+    omits_change = not all(unfinished.is_about(record, resolved.file, resolved.written) for record in running)
+    if omits_change or (running and changes.values and not has_broken_host):
+        # Such a file may be from someone who does not know of the running change.
         removals = [*removals, *(unfinished.describe(record) for record in withdrawn)]
 
     differences = [*withdrawals, *changes.differences]

@@ -1,6 +1,10 @@
 """What a plan says and does about the operations that have not finished."""
 
+from kubefort.config.loader import ClusterFile, WrittenSettings
+from kubefort.model.operations.operation import ConfigureArguments
 from kubefort.model.operations.phases import only_waits
+from kubefort.model.settings.cluster import Cluster
+from msgspec.structs import fields
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
@@ -39,13 +43,28 @@ def _is_held_up(record: OperationRecord, coordinator: Coordinator) -> bool:
         return True
     for host in coordinator.hosts.members():
         status = coordinator.sessions.status_of(host.name)
-        is_unhealthy = status is not None and not status.healthy
+        is_unhealthy = status is not None and any(condition.failed for condition in status.conditions)
         pods = coordinator.connectivity.by_node.get(host.name)
         has_broken_pods = pods is not None and pods.broken(record.worked.get(host.name, ())) is not None
         # Abandoning a control-plane host in the middle of a restart is safe: the next rollout begins with it.
         if host.attempt is not None and (host.attempt.failure or is_unhealthy or has_broken_pods):
             return True
     return False
+
+
+def is_about(record: OperationRecord, file: ClusterFile, written: WrittenSettings) -> bool:
+    """Return whether a file says anything about the settings that an operation changes."""
+    if file.complete or record.state.kind != "configure":
+        return file.complete
+    arguments = journal.arguments_of(record, ConfigureArguments)
+    changed = {field.encode_name for field in fields(Cluster) if field.name in arguments.fields}
+    if arguments.components or arguments.run_modes:
+        changed.add("components")
+    if arguments.nodes or arguments.kubelets or arguments.host_pools:
+        changed.add("hosts")
+    if arguments.node_pools is not None:
+        changed.add("nodePools")
+    return not changed.isdisjoint(written)
 
 
 def describe(record: OperationRecord) -> str:

@@ -52,7 +52,9 @@ def plan(content: bytes, name: str, coordinator: Coordinator) -> Plan:
 
     target = version.target(resolved.file.kubernetes_version, coordinator)
     differences = [version.describe(cluster, target)] if target else []
-    withdrawn = unfinished.withdrawn(changes, coordinator, request="") if _sets_anything(explicit) else []
+    # A file with changes may be the very one that is being applied. Only an admin's request can be recognized.
+    may_withdraw = _sets_anything(explicit) and not changes.values
+    withdrawn = unfinished.withdrawn(changes, coordinator, request="") if may_withdraw else []
     differences += [f"withdraw {unfinished.describe(record)}" for record in withdrawn]
     differences += changes.differences
     if differences:

@@ -36,7 +36,7 @@ def plan(simulation: Simulation, file: Path) -> Result:
 def test_both_files_name_the_waiting_change_and_the_old_one_withdraws_it(
     simulation: Simulation, is_export: bool
 ) -> None:
-    old_settings = json.loads(simulation.kfctl("config", "view").stdout) if is_export else HEADER | {"podMtu": 0}
+    old_settings = json.loads(simulation.kfctl("config", "view").stdout) if is_export else HEADER | {"kubelet": {}}
     old, new = save(simulation, "old.yaml", old_settings), save(simulation, "new.yaml", NEW)
     simulation.kfctl("apply", "-f", str(new), "--window", WINDOW)
     simulation.loop.run_for(60.0)
@@ -56,6 +56,14 @@ def test_both_files_name_the_waiting_change_and_the_old_one_withdraws_it(
     assert [state.status for state in simulation.operations if state.kind == "configure"] == ["aborted"]
     assert all(host.applied and not host.applied.cluster.kubelet for host in simulation.hosts)
     assert plan(simulation, old).exit_code == 0
+
+
+def test_a_file_that_omits_the_waiting_change_does_not_withdraw_it_without_consent(simulation: Simulation) -> None:
+    simulation.kfctl("apply", "-f", str(save(simulation, "new.yaml", NEW)), "--window", WINDOW)
+    simulation.loop.run_for(60.0)
+    unrelated = save(simulation, "unrelated.yaml", HEADER | {"podMtu": 0})
+    (removal,) = json.loads(plan(simulation, unrelated).stdout)["removals"]
+    assert simulation.operations[-1].id in removal
 
 
 def test_a_plan_names_another_rollout_and_does_not_withdraw_it(simulation: Simulation) -> None:

@@ -231,3 +231,11 @@ def test_the_endpoint_is_at_the_address_that_the_same_file_gives_its_host(
 def test_an_endpoint_at_an_address_that_the_file_takes_away_is_refused() -> None:
     with pytest.raises(InvalidInput, match="the address that cp1 gives up"):
         found(ON_CP1, hosts=MOVED, endpoint="10.0.0.1:6443")
+
+
+def test_a_plan_has_no_digest_of_a_password() -> None:
+    text = "password: hunter2\n"
+    lines = "".join(found(files=[{"path": "/etc/a", "content": text}]).differences)
+    assert "/etc/a" in lines
+    assert "hunter2" not in lines
+    assert "sha256" not in lines
