@@ -14,7 +14,6 @@ from kubefort.redaction import patterns
 from kubefort.redaction.settings import is_secret
 
 HIDDEN = "(hidden)"
-_NOT_SET = "(not set)"
 _DIFF_HEADER_LINES = 2
 _PUBLIC_SETTINGS = {field.encode_name for field in msgspec.structs.fields(Cluster) if SETTINGS[field.name].public}
 _PUBLIC_PARTS = re.compile(
@@ -48,7 +47,9 @@ class Changes:
             self.values.append(Difference(path, shown_old, shown_new))
 
     def _shown(self, path: str, value: object) -> object:
-        if self.is_admin or value is None or value is _NOT_SET or _is_public(path):
+        if value is msgspec.UNSET:
+            return "(not set)"
+        if self.is_admin or value is None or _is_public(path):
             return _masked(path, msgspec.to_builtins(value))
         return HIDDEN
 
@@ -69,7 +70,7 @@ class Changes:
             for key in old | new:
                 if old.get(key) is None and new.get(key) is None:
                     # `null` removes a default, unlike an omission, so the two are displayed differently.
-                    self.note(f"{path}.{key}", old.get(key, _NOT_SET), new.get(key, _NOT_SET))
+                    self.note(f"{path}.{key}", old.get(key, msgspec.UNSET), new.get(key, msgspec.UNSET))
                 else:
                     self.note_nested(f"{path}.{key}", old.get(key), new.get(key))
         else:
