@@ -73,6 +73,7 @@ def resolve(arguments: ConfigureArguments, coordinator: Coordinator) -> Configur
     """Choose the order of the hosts. Those with an unfinished change go first, because they may be unhealthy."""
     members = coordinator.hosts.members()
     recorded = coordinator.records.require_bootstrapped_cluster().cluster
+    with_fields(recorded, arguments.fields)  # raises if a field is unknown or invalid
     unfinished = [host.name for host in members if _has_unfinished_change(host)]
     new = with_fields(with_settings(recorded, arguments.components), _fields_that_change(arguments, "rollout"))
     arguments = node_pools.with_affected_hosts(arguments, coordinator)
