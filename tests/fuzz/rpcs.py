@@ -81,7 +81,10 @@ class Rights:
     hidden: tuple[str, ...] = (KEY, SECRET)
 
 
-_VIEW = r".*/(RenewIdentity|GetTrust|Get(Overview|EtcdStatus)|Watch(Operation|Events)|List(Operators|Bundles))"
+_VIEW = (
+    r".*/(RenewIdentity|GetTrust|Get(Overview|EtcdStatus)|Watch(Operation|Events)|List(Operators|Bundles)"
+    r"|CompareClusterFile)"
+)
 _OPERATE = r".*/((Start|Abort|Resume)Operation|StartPlan|ReadLog|(Create|List|Delete)Tokens?|(Revoke|Pause)Host)"
 CALLERS = {
     "anonymous": Rights(),
