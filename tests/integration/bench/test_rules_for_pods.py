@@ -9,6 +9,7 @@ import pytest
 from kubefort.model.settings.cluster import RebootSchedule
 from kubefort_coordinator.core.clients.kubernetes import drain as api_drain
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
+from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.reboot import schedule
 
 from tests.bench import busy
@@ -287,6 +288,20 @@ def test_a_server_without_a_controller_stops_the_drain_at_once(site: Site) -> No
     began = site.simulation.loop.now
     assert "--delete-unmanaged-pods" in site.end(*REBOOT, "w001").error
     assert site.simulation.loop.now - began < 30
+
+
+@pytest.mark.parametrize("command", [UPGRADE, (*REBOOT, *WORKERS)])
+def test_a_second_run_does_not_wait_for_a_pod_that_the_first_one_s_cordon_keeps_pending(
+    site: Site, command: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cordon, "orphaned", lambda coordinator: [])  # the operator is faster than the controller
+    site.deploy_on("w001", "w002", "w003", is_local=True)
+    put_bare_pod(site, "w001")
+    assert (site.end(*command, *SHORT).status, site.cordoned()) == ("paused", ["w001"])
+
+    again = (*command, *SHORT, "--delete-unmanaged-pods")
+    assert not [warning for warning in site.plan(*again)["warnings"] if "stop" in warning]
+    assert (site.end(*again).status, site.cordoned()) == ("succeeded", [])
 
 
 # Ready once is not healthy

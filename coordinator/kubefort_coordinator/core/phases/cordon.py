@@ -1,6 +1,7 @@
 """Cordon nodes during an operation, and restore their previous schedulability afterwards."""
 
 import asyncio
+import contextlib
 from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf
@@ -196,6 +197,30 @@ async def return_to_service(coordinator: Coordinator, name: str) -> str | None:
 async def is_only_node(coordinator: Coordinator) -> bool:
     """Return whether the cluster has one node, so that its pods cannot move. Nodes that joined with kubeadm count."""
     return len(coordinator.hosts.members()) == 1 and len(await coordinator.kubernetes().list("Node")) == 1
+
+
+async def release_leftovers(coordinator: Coordinator) -> None:
+    """Release the hosts of the running rollout that are still cordoned since a pause. Call it between two batches."""
+    rollout = pods_gate.running_rollout(coordinator)
+    if rollout is None:
+        return
+    names = set(rollout.hosts) - coordinator.memory(RefusedUncordons).left
+    for operation in coordinator.records.running():
+        if operation.state.id != rollout.state.id:
+            names.difference_update(operation.hosts)
+    for host in coordinator.records.hosts():
+        if host.cordon is not None and host.name in names and not is_away(coordinator, host):
+            with contextlib.suppress(KubefortError):  # its drain follows, so it may as well stay cordoned
+                await release(coordinator, host.name)
+
+
+def temporary_cordons(coordinator: Coordinator) -> set[str]:
+    """Return the nodes that are cordoned only because an operation has stopped there."""
+    return {
+        host.name
+        for host in left_cordoned(coordinator)
+        if host.cordon is not None and not host.cordon.was_cordoned and not host.cordon.keep
+    }
 
 
 def orphaned(coordinator: Coordinator) -> list[str]:

@@ -248,7 +248,6 @@ class HealthGate(Phase):
     Attributes:
         previous: The batch before this gate, whose nodes it reads even in a large cluster.
         tolerant: Compare with what RecordProblems found, and not with the baseline of CheckCluster.
-        uncordon: First release `hosts` if they are still cordoned since a pause. Pods may be waiting for them.
         next_batch: If none of its hosts needs a change, the gate does not wait. It is empty for a final gate.
         ends_drains: It is the final gate of a rollout that drains. It runs the uptime check on the last hosts, and
             names the workloads that the drains have left on one node.
@@ -258,7 +257,6 @@ class HealthGate(Phase):
     settings: GateSettings = field(default_factory=GateSettings)
     previous: tuple[str, ...] = ()
     tolerant: bool = False
-    uncordon: bool = False
     ends_drains: bool = False
     next_batch: NextBatch = field(default_factory=NextBatch, compare=False, repr=False)
     watch: GateState = field(default_factory=GateState, compare=False, repr=False)
@@ -426,8 +424,7 @@ class HealthGate(Phase):
 
     async def _first_blocker(self, coordinator: Coordinator) -> str | None:
         """Return what the first failing check waits for, or None if the cluster is healthy now."""
-        if self.uncordon:
-            await self._release_hosts(coordinator)
+        await cordon.release_leftovers(coordinator)  # the pods that the gate waits for may need those nodes
         baseline = self._baseline(coordinator)
         skipped = self._skipped_checks(coordinator)
         checks = [
@@ -443,12 +440,6 @@ class HealthGate(Phase):
         if self.settings.command:
             return await self._command_blocker(coordinator)
         return None
-
-    async def _release_hosts(self, coordinator: Coordinator) -> None:
-        for host in map(coordinator.records.require_host, self.hosts):
-            if host.cordon and not cordon.is_away(coordinator, host):
-                with contextlib.suppress(KubefortError):  # it is drained next, so it may as well stay cordoned
-                    await cordon.release(coordinator, host.name)
 
     async def _pods_blocker(self, coordinator: Coordinator) -> str | None:
         """Return which workloads hold the gate, or None. The timeout starts again whenever they become fewer."""

@@ -77,7 +77,6 @@ def phases(
     require_healthy: bool = False,
     is_rollback: bool = False,
     done: Callable[[str], bool] = lambda name: False,
-    uncordon: bool = False,
     stays_up: Callable[[str], bool] | None = None,
     step_checks_pods: bool = False,
     is_gentle: bool = False,
@@ -99,7 +98,6 @@ def phases(
         require_healthy=require_healthy,
         is_rollback=is_rollback,
         done=done,
-        uncordon=uncordon,
         stays_up=stays_up,
         step_checks_pods=step_checks_pods,
         is_gentle=is_gentle,
@@ -119,7 +117,6 @@ def sections(
     require_healthy: bool = False,
     is_rollback: bool = False,
     done: Callable[[str], bool] = lambda name: False,
-    uncordon: bool = False,
     stays_up: Callable[[str], bool] | None = None,
     step_checks_pods: bool = False,
     is_gentle: bool = False,
@@ -135,7 +132,6 @@ def sections(
         require_healthy: Start only on a healthy cluster, and check it again before the first batch and on a resume.
         is_rollback: The hosts that have yet to change may be breaking pods, so that does not hold a gate.
         done: Returns whether a host has the change by now, so that it needs no gate and no traffic shift.
-        uncordon: A gate first uncordons the hosts of its batch, if they are still cordoned since a pause.
         stays_up: Returns whether a host needs no traffic shift, if that applies to more hosts than `done`.
         step_checks_pods: The step runs the connectivity check after its change itself, so that it can revert.
         is_gentle: The step restarts nothing on workers. Unless the operator has limited them, batches grow faster.
@@ -163,7 +159,6 @@ def sections(
         require_healthy=require_healthy,
         is_rollback=is_rollback,
         done=done,
-        uncordon=uncordon,
     )
     can_break_pods = affects_pods or drains or not _UNDER_PODS.isdisjoint(restarts)
     checks_connectivity = can_break_pods and "connectivity" not in options.gate.ignored
@@ -215,7 +210,6 @@ class _GatePlanner:
     require_healthy: bool
     is_rollback: bool
     done: Callable[[str], bool]
-    uncordon: bool
 
     def baseline_phase(self) -> Phase:
         """Return the first phase, which records the health of the cluster."""
@@ -236,7 +230,6 @@ class _GatePlanner:
                 hosts=batch,
                 settings=settings,
                 previous=previous,
-                uncordon=self.uncordon,
                 next_batch=self._next_batch(position),
             )
         if not previous:

@@ -396,10 +396,38 @@ def _failing_controllers(view: View, started_before: float) -> set[PodOwner]:
             continue
         started = [pod for pod in pods if pod.node is not None and pod.is_replica]
         newest_ready = max((pod.created for pod in started if pod.is_ready), default=None)
+        overdue = [pod for pod in started if pod.created < deadline and not _is_starting(pod, started_before)]
         # A pod that is newer than the newest ready one is not ready. These UTC timestamps compare correctly as text.
-        if newest_ready is not None and any(newest_ready < pod.created < deadline for pod in started):
+        if newest_ready is not None and any(newest_ready < pod.created for pod in overdue):
             failing.add(owner)
     return failing
+
+
+def _is_starting(pod: PodView, started_before: float) -> bool:
+    """Return whether a pod has only just got its node, however long it was pending, and has not crashed there."""
+    return pod.restarts == 0 and pod.scheduled is not None and pod.scheduled >= started_before
+
+
+def uncordoned(view: View, names: Collection[str]) -> View:
+    """Return a view in which these nodes accept pods."""
+    nodes = [node._replace(is_cordoned=False) if node.name in names else node for node in view.nodes]
+    return replace(view, nodes=nodes)
+
+
+def with_pods_started(view: View, gate: GateSettings, now: float) -> View:
+    """Return a view in which the pods that only need a moment are ready: those that start, or that a node suits."""
+    placement = Placement(view)
+    pending = [pod for pod in placement.pods_on(None) if pod.is_replica][:MAX_PENDING]
+    started = {}
+    for pod in pending:
+        if node := placement.find_node(pod):
+            started[pod.uid] = replace(pod, node=node, is_ready=True, unschedulable=None)
+            placement.remove(pod)
+            placement.add(started[pod.uid])
+    for pod in view.pods:
+        if not pod.is_terminating and _is_starting(pod, now - gate.timeout_s / 2):
+            started[pod.uid] = replace(pod, is_ready=True)
+    return replace(view, pods=[started.get(pod.uid, pod) for pod in view.pods])
 
 
 def _ordinal(pod: PodView) -> int:

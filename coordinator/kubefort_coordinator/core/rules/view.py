@@ -67,6 +67,7 @@ class PodView:
         restarts: The sum over its containers.
         last_run: None if no container has restarted, or only because the host did.
         unschedulable: The scheduler's message, if it has found no node.
+        scheduled: The Unix time at which it got its node, or None if it has none or does not say.
     """
 
     namespace: str
@@ -90,6 +91,7 @@ class PodView:
     last_run: LastRun | None = None
     unschedulable: str | None = None
     priority: int = 0
+    scheduled: float | None = None
 
     @property
     def full_name(self) -> str:
@@ -226,6 +228,7 @@ def parse_pod(pod: Object) -> PodView:
         last_run=_last_run(containers),
         unschedulable=_unschedulable(status),
         priority=spec.get("priority") or 0,
+        scheduled=_scheduled(status),
     )
 
 
@@ -243,6 +246,13 @@ def _unschedulable(status: Object) -> str | None:
     for condition in status.get("conditions") or ():
         if condition.get("reason") == "Unschedulable":
             return str(condition.get("message", ""))
+    return None
+
+
+def _scheduled(status: Object) -> float | None:
+    for condition in status.get("conditions") or ():
+        if condition.get("type") == "PodScheduled" and condition.get("status") == "True":
+            return _unix_time(condition.get("lastTransitionTime"))
     return None
 
 

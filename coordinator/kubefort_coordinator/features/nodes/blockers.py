@@ -18,7 +18,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal, Kube
 from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Paused
-from kubefort_coordinator.core.phases import detach, writes
+from kubefort_coordinator.core.phases import cordon, detach, writes
 from kubefort_coordinator.core.phases.cordon import is_only_node
 from kubefort_coordinator.core.rules import drain as rules
 from kubefort_coordinator.core.rules import forecast, reader
@@ -250,7 +250,9 @@ async def _forecast(
         async with asyncio.timeout(total_s):
             view = await reader.with_placement(api, await reader.read_pods(api))
             if kind is not None and plan.gate is not None:
-                waits = await pods_gate.left_by_stopped_rollout(coordinator, view, kind, plan.gate)
+                view = forecast.uncordoned(view, cordon.temporary_cordons(coordinator))
+                soon = await asyncio.to_thread(forecast.with_pods_started, view, plan.gate, coordinator.clock())
+                waits = await pods_gate.left_by_stopped_rollout(coordinator, soon, kind, plan.gate)
                 effect = "a health gate may stop the rollout, because of the hosts that the last attempt has changed"
                 lines += first_lines([f"{effect}: it waits for {wait}" for wait in waits], SHOWN)
             batches = forecast.predict(view, plan, coordinator.clock())

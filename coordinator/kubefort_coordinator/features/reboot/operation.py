@@ -69,7 +69,6 @@ def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase,
         drains=True,
         require_healthy=True,
         done=is_done,
-        uncordon=True,
         before=before,
     )
 

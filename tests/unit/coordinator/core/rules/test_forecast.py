@@ -71,6 +71,11 @@ def test_a_workload_whose_newest_pod_has_failed_will_stop_the_gate() -> None:
     assert predict(view(pods("web", "ab") + pods("web", "c", created=LATER, is_ready=False), nodes="abc"))[0] == "stop"
 
 
+def test_a_pod_that_was_pending_for_long_gets_its_time_to_start() -> None:
+    starting = pods("web", "c", created=LATER, is_ready=False, scheduled=NOW - 1)
+    assert "stop" not in predict(view(pods("web", "ab") + starting, nodes="abc"))
+
+
 def test_a_pod_that_no_node_would_accept_again_will_stop_the_gate() -> None:
     assert predict(view(pods("web", "a", spec={"nodeSelector": {"gone": "yes"}}), nodes="abc")) == ["stop"]
 
