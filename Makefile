@@ -255,9 +255,9 @@ bench-fanout bench-artifacts bench-pull: bench-%: $(READY)
 	@$(PYTHON) -m tests.bench.$*
 
 # These are simulated, and need neither a package nor root.
-.PHONY: bench-busy bench-years
-bench-busy bench-years: bench-%: $(READY)
-	@$(PYTHON) -m tests.bench.$*
+.PHONY: bench-busy bench-years bench-apply-fleet
+bench-busy bench-years bench-apply-fleet: bench-%: $(READY)
+	@$(PYTHON) -m tests.bench.$(subst -,_,$*)
 
 # This one runs a real control plane, but no hosts, so it needs no package.
 .PHONY: bench-rollouts

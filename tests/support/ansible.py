@@ -7,7 +7,7 @@ from tests.lab import proxy
 from tests.lab.paths import build_once, cache
 from tests.lab.shell import run
 
-VERSION = "2.19.15"
+VERSION = "2.22.1"
 
 
 def installed() -> Path:

@@ -53,7 +53,7 @@ HEADLINE = (
     Benchmark("idle", {"BENCH_SECONDS": "90"}),
     Benchmark("busy"),
     Benchmark("tenant", {"ALONE": "0"}),
-    Benchmark("rollouts", {"SEED": "138"}, fails_on_missed_goal=True),
+    Benchmark("rollouts", {"SEED": "139"}, fails_on_missed_goal=True),
 )
 
 
