@@ -134,6 +134,15 @@ class Disks:
             return None  # the data is here; a lower number would be a stale copy, or other data
 
         place = _Place(real_path, self._mounts.holding(real_path))
+        try:
+            return self._judge(directory, record, place, has_marker=has_marker)
+        except OSError:  # a failing disk is waited for, and not taken for a directory that was deleted
+            return MissingData(record.path, place.mount, "Empty")
+
+    def _judge(
+        self, directory: DataDirectory, record: DirectoryRecord, place: _Place, *, has_marker: bool
+    ) -> MissingData | None:
+        """Return why a directory without the right marker lacks its data, or None if there is no disk to wait for."""
         if not has_marker and self._has_unmarked_data(directory, record, place):
             return None
         if self._is_scratch(directory.name, place.mount):
@@ -149,12 +158,12 @@ class Disks:
         # only Kubefort writes it.
         if is_under_mount_point and directory.name != "etcd":
             return False
-        return os.path.exists(self._local(directory.path / _TELLTALE_FILES[directory.name]))
+        return file_status.is_visible(self._local(directory.path / _TELLTALE_FILES[directory.name]))
 
     def _explain_missing_data(self, record: DirectoryRecord, place: _Place, *, has_marker: bool) -> MissingData:
         """Return the cause, and the disk to blame, for a directory that lacks its data and now leads to `place`."""
         is_link = place.real_path != record.path
-        if is_link and not os.path.isdir(self._local(place.real_path)):
+        if is_link and not file_status.is_dir(self._local(place.real_path)):
             # If the link is unchanged but its target is now on another disk, the recorded disk is what is gone.
             if place.real_path == record.real and place.mount != record.mount:
                 return MissingData(record.path, record.mount, "Link")

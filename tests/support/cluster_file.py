@@ -4,7 +4,7 @@ HEAD = "apiVersion: kubefort.dev/v1\nkind: Cluster\n"
 
 SHAPES = [
     ("podSubnet: []", "c.yaml:3:1: podSubnet: unknown key; did you mean podSubnets?"),
-    ("kubernetesVersion: 2.36", "c.yaml:3:20: kubernetesVersion: expected a string, found the number 2.36"),
+    ("kubernetesVersion: no", "c.yaml:3:20: kubernetesVersion: expected a string, found false"),
     (
         "encryptionAtRest: sometimes",
         'c.yaml:3:19: encryptionAtRest: expected true or false, found the string "som',
@@ -16,7 +16,7 @@ SHAPES = [
     ("hosts:\n- {name: a, role: master}", "c.yaml:4:19: hosts[0].role: expected one of control-plane, worker"),
     ("hosts:\n- role: worker", "c.yaml:4:3: hosts[0]: name is missing"),
     (
-        "hosts:\n- {name: a, role: worker, labels: {x.y/z: 1}}",
+        "hosts:\n- {name: a, role: worker, labels: {x.y/z: []}}",
         'c.yaml:4:43: hosts[0].labels["x.y/z"]: expected a string',
     ),
     ("components:\n  etcd:\n    extraArgs: {v: {}}", "c.yaml:5:20: components.etcd.extraArgs.v: expected a string"),

@@ -1,6 +1,8 @@
 """A file that cannot be examined is not a missing file. Since Python 3.14, pathlib's methods take it for one."""
 
 import ast
+import errno
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -32,7 +34,7 @@ def test_answers_like_pathlib(check: Callable[[Path], bool], name: str, tmp_path
     assert check(path) == getattr(path, check.__name__)()
 
 
-@pytest.mark.parametrize("check", CHECKS)
+@pytest.mark.parametrize("check", [*CHECKS, file_status.is_taken, file_status.is_visible])
 def test_another_error_is_raised(check: Callable[[Path], bool], tmp_path: Path) -> None:
     with pytest.raises(OSError, match="too long"):
         check(tmp_path / TOO_LONG)
@@ -45,6 +47,22 @@ def test_the_copy_of_a_file_that_cannot_be_examined_stays(tmp_path: Path) -> Non
     with pytest.raises(OSError, match="too long"):
         files.repair_from_copy(spec)
     assert files.copy_of(spec).read_bytes() == b"{}"
+
+
+def test_a_saved_file_that_cannot_be_examined_is_not_overwritten(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "key").write_text("new")
+    (tmp_path / "key.old").write_text("saved")
+
+    def fail(path: Path, **options: bool) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", fail)
+        with pytest.raises(OSError, match="Input/output"):
+            files.set_aside(tmp_path / "key", "key.old")
+    assert (tmp_path / "key.old").read_text() == "saved"
 
 
 def test_a_ca_that_cannot_be_examined_is_not_replaced(tmp_path: Path) -> None:
@@ -66,10 +84,6 @@ def test_the_product_does_not_ask_pathlib() -> None:
             for node in ast.walk(ast.parse(path.read_text())):
                 if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
                     continue
-                if node.func.attr in methods and ast.unparse(node.func.value) not in (
-                    "file_status",
-                    "os.path",
-                    "tunnel",
-                ):
+                if node.func.attr in methods and ast.unparse(node.func.value) not in ("file_status", "tunnel"):
                     found.append(f"{path}:{node.lineno}")
     assert found == [], "use kubefort.system.file_status"

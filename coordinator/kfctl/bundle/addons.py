@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kubefort.config import charts, loader, manifests
+from kubefort.config import addon_files, charts, loader, manifests
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model import document
 from kubefort.model.settings.addons import API_HOST, API_PORT, POD_SUBNET, Addon, Chart, api_versions_of, substitute
@@ -243,11 +243,7 @@ class Collector:
         """Yield the content of each values file for helm. A later one overrides an earlier one."""
         yield document.encode(addon.base_values).decode()
         for name in addon.values_files:
-            path = self.config.directory / name
-            try:
-                yield path.read_text(encoding="utf-8")
-            except (OSError, UnicodeDecodeError) as error:
-                raise InvalidInput(f"cannot read {path}: {error}", "check the path in valuesFiles") from error
+            yield addon_files.read_values(self.config.directory / name).decode()
         yield document.encode(addon.values).decode()
 
     def _fill_placeholders(self, text: str) -> str:

@@ -12,6 +12,9 @@ from typing import Any
 import docker.auth
 import docker.errors
 from kubefort.errors import InvalidInput
+from kubefort.system import file_status, user_files
+
+MAX_FILE_BYTES = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -38,9 +41,12 @@ def auth_files() -> list[Path]:
 
 def find(host: str, repository: str) -> RegistryCredentials | None:
     """Return the credentials for a repository, if any. Raises InvalidInput if a file or a helper is broken."""
-    for path in filter(os.path.isfile, auth_files()):
+    for path in auth_files():
+        if not file_status.is_visible(path) or not file_status.is_file(path):
+            continue
+        text = user_files.read_text(path, MAX_FILE_BYTES)
         try:
-            entry = _entry(json.loads(path.read_bytes()), host, repository)
+            entry = _entry(json.loads(text), host, repository)
         except docker.errors.DockerException as error:
             raise InvalidInput(
                 f"cannot get the credentials for {host} from {path}: {error}", "fix the file or its credential helper"

@@ -4,11 +4,11 @@ Most hints come from the coordinator, which cannot know what this machine calls 
 changed, because some are for a host. A fix says where it runs, and so can get the flag.
 """
 
-import os
 import shlex
 from collections.abc import Iterable
 
 import click
+from kubefort.system import file_status
 lazy from kubefort.model.reports.fixes import Fix
 lazy from kubefort.model.reports.health import Finding
 lazy from msgspec.structs import replace
@@ -26,7 +26,7 @@ def print_cluster_note(*, has_failed: bool) -> None:
         return
     command = shlex.join(("kfctl", *chosen.flag))
     note = f"Note: on this machine, start any suggested kfctl command with `{command}`"
-    if default_path is not None and os.path.exists(default_path):
+    if default_path is not None and file_status.is_visible(default_path):
         click.echo(f"{note}; without the flag, it uses {default_path}.", err=True)
     elif has_failed:
         click.echo(f"{note}.", err=True)

@@ -8,11 +8,13 @@ import functools
 import os
 import shlex
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, get_args
 
 import click
 from kubefort.errors import InvalidInput
 from kubefort.model.settings import rollout_defaults as defaults
+from kubefort.system import file_status, user_files
 lazy from kubefort.model.operations.operation import DrainSettings, GateSettings, RolloutOptions
 lazy from kubefort.model.reports import selector
 lazy from msgspec.structs import replace
@@ -182,14 +184,16 @@ def rollout_options(function: Command) -> Command:
 
 def _read_script(path: str) -> str | None:
     """Return the content of a small executable script, or None if `path` is any other command."""
-    is_local_executable = "/" in path and os.path.isfile(path) and os.access(path, os.R_OK | os.X_OK)
+    is_local_executable = "/" in path and os.access(path, os.R_OK | os.X_OK) and file_status.is_file(Path(path))
     if not is_local_executable:
         return None
     with open(path, "rb") as file:
         content = file.read(defaults.MAX_GATE_SCRIPT + 1)
-    if content.startswith(b"#!") and len(content) <= defaults.MAX_GATE_SCRIPT:
-        with contextlib.suppress(UnicodeDecodeError):
-            return content.decode()
+    if len(content) <= defaults.MAX_GATE_SCRIPT:
+        with contextlib.suppress(InvalidInput):
+            text = user_files.decode(content, path)
+            if text.startswith("#!"):
+                return text.replace("\r\n", "\n")  # the kernel would look for the interpreter "sh\r"
     click.echo(
         f"Warning: {path} is not a small script, so it is not copied; install it on all control-plane hosts.", err=True
     )

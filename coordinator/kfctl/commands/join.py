@@ -4,6 +4,7 @@ import os
 from typing import BinaryIO
 
 import click
+from kubefort.system import user_files
 
 from kfctl.cli.options import (
     DURATION,
@@ -16,7 +17,6 @@ lazy from kfctl.actions.setup.join import JoinOptions, dry_join, join
 lazy from kfctl.local.enrolment import JoinTarget
 
 TOKEN_VARIABLE = "KUBEFORT_TOKEN"  # noqa: S105 - a name
-_MAX_TOKEN_FILE_BYTES = 4096
 
 
 def read_token(given: str | None, file: BinaryIO | None) -> str:
@@ -25,7 +25,8 @@ def read_token(given: str | None, file: BinaryIO | None) -> str:
     if given is not None and file is not None:
         raise click.UsageError("--token and --token-file cannot be used together")
     if file is not None:
-        return file.read(_MAX_TOKEN_FILE_BYTES).decode("utf-8-sig", "replace").strip()
+        content = user_files.read_stream(file, user_files.MAX_KEY_BYTES, "the token's file")
+        return user_files.decode(content, "the token's file").strip()
     if given is not None:
         return given
     if not from_environment:

@@ -61,12 +61,16 @@ def _fits(operator: Operator, address: str, ca_cert_hash: str, *, moved: bool) -
 
 def is_replica() -> bool:
     """Return whether this host runs one of the cluster's several coordinators, and the user may read its state."""
-    return not contexts.is_remote() and os.path.exists(paths.REPLICA) and not os.path.exists(paths.DATABASE)
+    return (
+        not contexts.is_remote()
+        and file_status.is_visible(paths.REPLICA)
+        and not file_status.is_visible(paths.DATABASE)
+    )
 
 
 def is_only_coordinator() -> bool:
     """Return whether this host runs the cluster's only coordinator, and the user may read its state."""
-    return not contexts.is_remote() and os.path.exists(paths.DATABASE)
+    return not contexts.is_remote() and file_status.is_visible(paths.DATABASE)
 
 
 def is_root_on_coordinator() -> bool:

@@ -1,7 +1,6 @@
 """Find damage in those of this host's Kubefort files that nothing may rebuild (docs/concepts/damaged-files.md)."""
 
 import contextlib
-import os
 import shlex
 import sqlite3
 from collections.abc import Iterable, Iterator
@@ -39,7 +38,7 @@ def problems(spec: NodeSpec | None, host: str) -> Iterator[Finding]:
         fix = _run_on(node_name, set_state_aside, "systemctl start kubefort-coordinator")
         yield _problem([paths.REPLICA], "the coordinator gets a new copy of its state from etcd", fix)
 
-    if _is_torn(paths.OPERATOR_CONFIG) and os.path.exists(paths.DATABASE):
+    if _is_torn(paths.OPERATOR_CONFIG) and file_status.is_visible(paths.DATABASE):
         fix = _run_on(node_name, f"rm {paths.OPERATOR_CONFIG}", "kfctl init")
         yield _problem([paths.OPERATOR_CONFIG], "the file holds your credentials", fix)
 
@@ -99,7 +98,7 @@ def _damaged_agent_records() -> list[Path]:
 
 def _damaged_coordinator_keys(spec: NodeSpec | None) -> Iterator[Path]:
     """Yield a single coordinator's damaged keys. One of several coordinators gets them from etcd again."""
-    if not os.path.exists(paths.DATABASE):
+    if not file_status.is_visible(paths.DATABASE):
         return
     directory = paths.COORDINATOR
     may_have_external_ca = spec is None or bool(spec.cluster.external_cas)

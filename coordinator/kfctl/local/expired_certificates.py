@@ -1,7 +1,6 @@
 """Find the expired certificates of the machine that kfctl runs on. This needs no coordinator and no API server."""
 
 import datetime
-import os
 import shlex
 import time
 from collections.abc import Iterator
@@ -16,7 +15,7 @@ from kubefort.model.reports.fixes import Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths
 
 from kfctl.api import credentials
 from kfctl.cli import contexts
@@ -83,7 +82,7 @@ def _check_agent() -> Iterator[Finding]:
         name = agent.common_name
         next_step = f"as root on a control-plane host; then run the printed command on {name}"
         todo = [fixes.by_hand(next_step, "kfctl", "node", "readmit", name)]
-        if coordinator_setup.is_replica() or os.path.exists(paths.DATABASE):
+        if coordinator_setup.is_replica() or file_status.is_visible(paths.DATABASE):
             todo.insert(0, fixes.wait("the agent signs a new certificate within a minute of its start"))
         yield findings.IDENTITY_INVALID.report(
             error.message, _clock_warning(), fixes=tuple(todo), hosts=(name,), subject="expired"

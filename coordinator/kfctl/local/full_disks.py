@@ -11,7 +11,7 @@ from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.text import printable
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 from kubefort.system.process import CommandFailed, run
 
 from kfctl.output.formatting import size
@@ -58,7 +58,7 @@ class FullDisk:
 
 def find() -> list[FullDisk]:
     """Return the full disks that hold a directory of the cluster. A machine outside of any cluster has none."""
-    if not os.path.isdir(paths.STATE):
+    if not file_status.is_dir(paths.STATE):
         return []
     candidates = [paths.ETCD_DATA, paths.STATE, paths.COORDINATOR, paths.CONFIG, paths.RUN]
     candidates += [Path(record.path) for record in Disks().records.values()]

@@ -18,7 +18,7 @@ async def set_up(report: Reporter) -> None:
 
     Do nothing on a worker, which has no administrator credentials.
     """
-    if not os.path.exists(kubectl.DIRECTORY / kubectl.SOURCE):
+    if not file_status.exists(kubectl.DIRECTORY / kubectl.SOURCE):
         return
     users = ["root"]
     sudo_user = os.path.basename(os.environ.get("SUDO_USER", ""))

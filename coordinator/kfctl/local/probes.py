@@ -6,7 +6,6 @@ that could not be read.
 
 import asyncio
 import contextlib
-import os
 import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
@@ -22,7 +21,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.operations.restore import StoredState
 from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
 from kubefort.pki.identity import SERVER_NAME
-from kubefort.system import files, paths, tls
+from kubefort.system import file_status, files, paths, tls
 from kubefort.system.reachability import is_reachable
 from kubefort.system.retry import within
 
@@ -98,7 +97,7 @@ async def local_state() -> LocalState:
 def _kind_of_state() -> Literal["none", "single", "replica"]:
     if coordinator_setup.is_replica():
         return "replica"
-    return "single" if os.path.exists(paths.DATABASE) else "none"
+    return "single" if file_status.is_visible(paths.DATABASE) else "none"
 
 
 async def stored_state() -> StoredState:

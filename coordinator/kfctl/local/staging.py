@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 from kubefort.errors import KubefortError, describe
 from kubefort.model.reports.fleet import NO_HOSTS
-from kubefort.system import paths, untrusted_files
+from kubefort.system import file_status, paths, untrusted_files
 
 from kfctl.api.client import Client
 from kfctl.cli import contexts
@@ -56,7 +56,7 @@ async def readable(
     Set `keep_on_error` if an operation may still need the upload after kfctl has stopped following it.
     """
     directory = directory.absolute()
-    names = [name for name in names if os.path.isfile(directory / name)]
+    names = [name for name in names if file_status.is_file(directory / name)]
     if not names or await _leader_can_read(client, directory, names):
         yield directory
         return

@@ -1,12 +1,14 @@
 """Format the certificates that agents report for `kfctl certs list`, and read certificate files."""
 
 import re
+import shlex
 from pathlib import Path
 from typing import NamedTuple
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.hosts.status import CertificateState
 from kubefort.model.reports.overview import Overview
+from kubefort.system import user_files
 
 from kfctl.output.formatting import clock, columns, duration
 
@@ -59,13 +61,14 @@ def served(certificate: CertificateState) -> str:
 
 def read(path: Path) -> str:
     """Return the first PEM certificate in a file, without any private key in that file. Raises InvalidInput."""
+    content = user_files.read_bytes(path, user_files.MAX_KEY_BYTES, "pass the files that the CA issued")
+    convert = shlex.join(("openssl", "x509", "-inform", "der", "-in", str(path)))
+    hint = f"save it as UTF-8, or convert a DER file with `{convert}`"
     try:
-        text = path.read_text(errors="replace")
-    except OSError as error:
-        raise InvalidInput(f"cannot read {path}: {error.strerror}", "pass the files that the CA issued") from error
-    match = re.search(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", text, re.DOTALL)
+        text = user_files.decode(content, str(path))
+    except InvalidInput as error:
+        raise InvalidInput(f"{error.message}, so it contains no PEM certificate", hint) from error
+    match = re.search(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----", text)
     if match is None:
-        raise InvalidInput(
-            f"{path} contains no PEM certificate", f"convert a DER file with `openssl x509 -inform der -in {path}`"
-        )
+        raise InvalidInput(f"{path} contains no PEM certificate", hint)
     return match[0]

@@ -22,7 +22,7 @@ from kubefort.model.settings.addons import MAX_BYTES, Addon
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import pinned
-from kubefort.system import file_status
+from kubefort.system import file_status, user_files
 
 MAX_TOTAL_BYTES = 8 << 20
 """For all add-ons together. Their files are part of the coordinator state."""
@@ -52,7 +52,7 @@ def read(cluster: Cluster, directory: Path) -> dict[str, bytes]:
     total = sum(len(content) for content in contents.values())
     if total > MAX_TOTAL_BYTES:
         hint = "install applications with helm or kubectl instead"
-        raise InvalidInput(f"the add-ons have {total} compressed bytes (expected at most {MAX_TOTAL_BYTES})", hint)
+        raise InvalidInput(f"the add-ons' files are larger than the limit of {MAX_TOTAL_BYTES >> 20} MiB in all", hint)
     return contents
 
 
@@ -66,7 +66,8 @@ def _read_checked(name: str, read_content: Callable[[], bytes]) -> bytes:
         raise InvalidInput(f"{name}: {error.message}", error.hint) from error
     if len(content) > MAX_BYTES:
         raise InvalidInput(
-            f"{name} is larger than {MAX_BYTES} bytes", "split it, or remove files that it does not need"
+            f"{name} is larger than the limit of {MAX_BYTES >> 20} MiB, as it is stored",
+            "split it, or remove files that it does not need",
         )
     return content
 
@@ -106,7 +107,7 @@ def _replace_files(addon: Addon, directory: Path, replacement: _Replacement) -> 
     if chart and chart.path:
         chart = replace(chart, path=new_path("chart", chart.path, _read_chart))
     values_paths = [
-        new_path(f"valuesFiles[{index}]", path, _read_values) for index, path in enumerate(addon.values_files)
+        new_path(f"valuesFiles[{index}]", path, read_values) for index, path in enumerate(addon.values_files)
     ]
     return replace(
         pinned(addon), manifests=manifest_paths, chart=chart, values={}, values_files=(*values_paths, *inline_values)
@@ -118,7 +119,11 @@ def _read_manifests(path: Path) -> bytes:
     files = manifests.files(path)
     if not files:
         raise InvalidInput(f"{path} has no .yaml, .yml or .json files", _HINT)
-    return pack(api_object for file in files for api_object in manifests.load(file))
+    content = bytearray()
+    for file in files:
+        content += manifests.read(file).encode()
+        user_files.require_within(len(content), kubectl_yaml.MAX_EXPANDED_BYTES, f"{path}, with its aliases expanded,")
+    return gzip.compress(content, mtime=0)
 
 
 def pack(objects: Iterable[document.Object]) -> bytes:
@@ -126,29 +131,19 @@ def pack(objects: Iterable[document.Object]) -> bytes:
     return gzip.compress(b"".join(document.encode(api_object) + b"\n" for api_object in objects), mtime=0)
 
 
-def _read_values(path: Path) -> bytes:
-    """Return a values file as it is. Raises InvalidInput unless each of its documents is a mapping or empty."""
-    content = _read_limited(path)
-    try:
-        documents = kubectl_yaml.documents(content.decode())
-    except ValueError as error:
-        raise InvalidInput(f"{path} is not valid YAML: {error}", "fix the file") from error
-    if not all(values is None or isinstance(values, dict) for values in documents):
+def read_values(path: Path) -> bytes:
+    """Return a values file in UTF-8. Raises InvalidInput unless each of its documents is a mapping or empty."""
+    content = user_files.read_bytes(path, MAX_BYTES, _HINT)
+    if not all(values is None or isinstance(values, dict) for values in manifests.documents(content, str(path))):
         raise InvalidInput(f"{path} is not a mapping of values", "write the values as key: value")
-    return content
-
-
-def _read_limited(path: Path, limit: int = MAX_BYTES) -> bytes:
-    """Read at most one byte more than `limit`, which is enough to tell that the file is too large."""
-    with path.open("rb") as stream:
-        return stream.read(limit + 1)
+    return kubectl_yaml.as_text(content).encode()
 
 
 def _read_chart(path: Path) -> bytes:
     """Return the archive of a chart that is given as a directory or as a .tgz file."""
     if file_status.is_dir(path):
         return _archive_chart(path)
-    content = _read_limited(path)
+    content = user_files.read_bytes(path, MAX_BYTES, _HINT)
     if not content.startswith(_GZIP_MAGIC):
         raise InvalidInput(f"{path} is not a chart archive", "name a chart's directory, or its .tgz file")
     return content
@@ -161,13 +156,13 @@ def _archive_chart(directory: Path) -> bytes:
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for file in _chart_files(directory):
-            content = _read_limited(file, _MAX_UNPACKED_BYTES)
+            content = user_files.read_bytes(file, _MAX_UNPACKED_BYTES)
             info = tarfile.TarInfo(f"chart/{file.relative_to(directory)}")
             info.size = len(content)
             tar.addfile(info, io.BytesIO(content))
             if archive.tell() > _MAX_UNPACKED_BYTES:
                 hint = "list the files that the chart does not need in .helmignore"
-                raise InvalidInput(f"{directory} is larger than {_MAX_UNPACKED_BYTES} bytes", hint)
+                raise InvalidInput(f"{directory} is larger than the limit of {_MAX_UNPACKED_BYTES >> 20} MiB", hint)
     return gzip.compress(archive.getvalue(), mtime=0)
 
 
@@ -195,7 +190,7 @@ def _read_ignore_rules(root: Path) -> list[str]:
     rules = list(_ALWAYS_IGNORED)
     helmignore = root / ".helmignore"
     if file_status.is_file(helmignore):
-        for line in helmignore.read_text(errors="replace").splitlines():
+        for line in user_files.read_text(helmignore).splitlines():
             rule = line.strip()
             if rule and not rule.startswith(("#", "!")):
                 rules.append(rule)

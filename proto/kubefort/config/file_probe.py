@@ -34,7 +34,7 @@ def of_scheduler(cluster: Cluster, stored: Callable[[str], bytes]) -> str | None
     if file is None or patches_image:
         return None
     try:
-        content = stored(file.source).decode() if file.source else file.content
+        content = stored(file.source) if file.source else file.content
         documents = [document for document in kubectl_yaml.documents(content or "") if document]
         if not documents:
             return None

@@ -6,19 +6,20 @@ from typing import Any
 
 from kubefort.config import kubectl_yaml
 from kubefort.errors import InvalidInput
-from kubefort.system import file_status
+from kubefort.model.document import encode
+from kubefort.system import file_status, user_files
 
 Object = dict[str, Any]
+MAX_BYTES = 16 << 20
+"""The limit of an entry of `manifests`: a file, or all files of a directory."""
+_HINT = "check the path in cluster.yaml"
 
 
-def objects(content: str, name: str) -> list[Object]:
+def objects(content: bytes | str, name: str) -> list[Object]:
     """Return the objects of a manifest in order, with Lists expanded. Raises InvalidInput that mentions `name`."""
     api_objects: list[Object] = []
-    try:
-        for document in kubectl_yaml.documents(content):
-            api_objects += _expand_lists(document)
-    except ValueError as error:
-        raise InvalidInput(f"{name} is not valid YAML: {error}", "check that the download is complete") from error
+    for document in documents(content, name):
+        api_objects += _expand_lists(document)
     if not all(_is_object(api_object) for api_object in api_objects):
         raise InvalidInput(
             f"{name} contains a document that is not a Kubernetes object",
@@ -29,34 +30,41 @@ def objects(content: str, name: str) -> list[Object]:
     return api_objects
 
 
+def documents(content: bytes | str, name: str) -> list[Any]:
+    """Return the documents of a manifest or a values file. Raises InvalidInput that mentions `name`."""
+    try:
+        return kubectl_yaml.documents(content)
+    except kubectl_yaml.OverLimit as error:
+        raise InvalidInput(f"{name} is too large: {error}", "split the file, or use fewer aliases") from error
+    except ValueError as error:
+        raise InvalidInput(f"{name} is not valid YAML: {error}", "fix the file, or download it again") from error
+
+
 def load(path: Path) -> list[Object]:
     """Return the objects of a manifest file. Raises InvalidInput."""
-    return objects(_read_text(path), str(path))
+    return objects(user_files.read_bytes(path, MAX_BYTES, _HINT), str(path))
 
 
 def read(path: Path) -> str:
-    """Validate a manifest file and return its content. Raises InvalidInput."""
-    content = _read_text(path)
-    # This raises if the manifest is invalid.
-    objects(content, str(path))
-    return content
-
-
-def _read_text(path: Path) -> str:
+    """Return the objects of a manifest file as JSON, one on each line. Raises InvalidInput."""
     try:
-        return path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise InvalidInput(f"cannot read {path}: {reason}", "check the path in cluster.yaml") from error
+        return "".join(encode(api_object).decode() + "\n" for api_object in load(path))
+    except UnicodeError as error:  # JSON can spell a lone surrogate
+        raise InvalidInput(f"{path} has a \\u escape that is no character", "fix the file") from error
 
 
 def files(path: Path) -> list[Path]:
-    """Return the files of an entry of `manifests`: the file itself, or the YAML and JSON files of a directory."""
+    """Return the files of an entry of `manifests`: the file itself, or the YAML and JSON files of a directory.
+
+    Raises InvalidInput if those of a directory are too large together.
+    """
     if not file_status.is_dir(path):
         return [path]
-    return sorted(
+    manifest_files = sorted(
         file for file in path.iterdir() if file.suffix in (".yaml", ".yml", ".json") and file_status.is_file(file)
     )
+    user_files.require_within(sum(file.stat().st_size for file in manifest_files), MAX_BYTES, str(path))
+    return manifest_files
 
 
 def _expand_lists(document: Any) -> Iterator[Any]:

@@ -134,7 +134,7 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
     common_problems = _kubelet_problems(cluster, on_worker=False)
     yield from below("kubelet", common_problems)
     flags = cluster.component("kubelet").extra_args
-    yield from below("components.kubelet.extraArgs", _fixed_path_problems(flags))
+    yield from below("components.kubelet.extraArgs", _kubelet_flag_problems(flags))
     if flag_values(flags.get("hostname-override")):
         yield ConfigProblem("components.kubelet.extraArgs.hostname-override", _NODE_NAME_MESSAGE)
 
@@ -167,7 +167,7 @@ def problems(cluster: Cluster, hosts: Sequence[HostEntry]) -> Iterator[ConfigPro
 
 def _pool_flag_problems(pool: NodePool) -> Iterator[ConfigProblem]:
     """Yield the kubelet flags that a pool cannot have."""
-    yield from below("kubeletExtraArgs", _fixed_path_problems(pool.kubelet_extra_args))
+    yield from below("kubeletExtraArgs", _kubelet_flag_problems(pool.kubelet_extra_args))
     if flag_values(pool.kubelet_extra_args.get("hostname-override")):
         yield ConfigProblem("kubeletExtraArgs.hostname-override", _NODE_NAME_MESSAGE)
 
@@ -176,7 +176,7 @@ def _host_problems(
     cluster: Cluster, host: HostEntry, common_problems: Sequence[ConfigProblem]
 ) -> Iterator[ConfigProblem]:
     """Yield the problems of a host's own kubelet settings, without `common_problems`, which every host has."""
-    yield from below("kubeletExtraArgs", _fixed_path_problems(host.kubelet_extra_args))
+    yield from below("kubeletExtraArgs", _kubelet_flag_problems(host.kubelet_extra_args))
     node_names = flag_values(host.kubelet_extra_args.get("hostname-override"))
     if node_names and node_names != (host.name,):
         yield ConfigProblem("kubeletExtraArgs.hostname-override", _NODE_NAME_MESSAGE)
@@ -190,7 +190,7 @@ def host_errors(cluster: Cluster, role: str, host_kubelet: HostKubelet) -> list[
     """Return the errors in the kubelet settings of a host: the cluster's, with its own laid over them."""
     settings = in_version(kubelet.for_host(cluster, host_kubelet))
     reported = _kubelet_problems(settings, on_worker=role == WORKER)
-    reported += _fixed_path_problems(host_kubelet.flags)
+    reported += _kubelet_flag_problems(host_kubelet.flags)
     return [f"kubelet.{problem.path}: {problem.message}" for problem in reported if problem.severity == "error"]
 
 
@@ -215,11 +215,13 @@ def etcd_prefix(cluster: Cluster) -> str:
     return cluster.component("kube-apiserver").flag("etcd-prefix", default="/registry").strip("/")
 
 
-def _fixed_path_problems(flags: Mapping[str, FlagValue]) -> Iterator[ConfigProblem]:
-    """Yield the kubelet's flags that move a file or directory which Kubefort manages."""
+def _kubelet_flag_problems(flags: Mapping[str, FlagValue]) -> Iterator[ConfigProblem]:
+    """Yield the kubelet's flags that its environment file cannot hold, or that move a path which Kubefort manages."""
     for flag, value in arguments(flags):
         name = flag.replace("_", "-")
-        if name in kubelet.FIXED_PATHS and posixpath.normpath(value) != kubelet.FIXED_PATHS[name]:
+        if not value.isprintable():
+            yield ConfigProblem(flag, "must not contain a line break, a tab or another control character")
+        elif name in kubelet.FIXED_PATHS and posixpath.normpath(value) != kubelet.FIXED_PATHS[name]:
             yield ConfigProblem(flag, f"cannot be changed: {_FIXED_PATH_REASONS[name]}")
 
 

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
-from kubefort.config.host_files import read_file, require_certificates
+from kubefort.config.host_files import read_text_file, require_certificates
 from kubefort.config.problem import ConfigProblem
 from kubefort.errors import InvalidInput
 from kubefort.model.settings.cluster import HostEntry
@@ -92,14 +92,14 @@ def read(hosts: Iterable[HostEntry], directory: Path) -> dict[str, bytes]:
         if not is_stored(bmc.password_file):
             contents[bmc.password_file] = _read_password(directory / bmc.password_file, bmc)
         if bmc.ca_file and not is_stored(bmc.ca_file):
-            contents[bmc.ca_file] = read_file(directory / bmc.ca_file)
+            contents[bmc.ca_file] = read_text_file(directory / bmc.ca_file)
             require_certificates(directory / bmc.ca_file, contents[bmc.ca_file])
     return contents
 
 
 def _read_password(path: Path, bmc: Bmc) -> bytes:
     """Return a password file. Raises InvalidInput unless it has one line that is short enough for the protocol."""
-    content = read_file(path)
+    content = read_text_file(path)
     protocol = bmc.address.partition(":")[0]
     limit = _MAX_PASSWORD_BYTES[protocol]
     if not re.fullmatch(rb"[^\0\r\n]{1,%d}[\r\n]*" % limit, content):

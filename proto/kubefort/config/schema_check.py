@@ -2,6 +2,7 @@
 
 import difflib
 from collections.abc import Collection, Iterator
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -30,11 +31,12 @@ _SCALAR_TYPES: dict[type[inspect.Type], type] = {
 }
 _LIST_TYPES = (inspect.VarTupleType, inspect.ListType)
 _MAX_QUOTED_LENGTH = 39
+MAX_PROBLEMS = 100
 
 
 def problems(data: Any, kind: type[msgspec.Struct]) -> list[ConfigProblem]:
-    """Return the schema errors of `data` as a `kind`, in document order."""
-    return list(_value_problems(data, inspect.type_info(kind), path=""))
+    """Return the first MAX_PROBLEMS schema errors of `data` as a `kind`, in document order."""
+    return list(islice(_value_problems(data, inspect.type_info(kind), path=""), MAX_PROBLEMS))
 
 
 def _type_error(data: Any, path: str, expected: str) -> ConfigProblem:

@@ -1,23 +1,31 @@
 """Parse YAML into plain data with the position of every value, without features that can expand a small file.
 
 These are rejected, with line and column: aliases, duplicate keys, merge keys, tags, non-scalar keys, multiple
-documents, files over 1 MiB, and deep nesting.
+documents, a value that a comma has cut, and what exceeds a limit below.
 
 Scalars mean what they mean to kubectl and Helm, because cluster.yaml carries values, patches and settings for them.
 """
 
+import bisect
+import contextlib
 import json
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import yaml
 
 from kubefort.config import kubectl_yaml
 from kubefort.errors import InvalidInput
+from kubefort.system import user_files
 
 MAX_BYTES = 1 << 20
 MAX_DEPTH = 40
+MAX_VALUES = 200_000
+MAX_PATH = 1024
+"""Each value's position is recorded under its whole path, so a long key would multiply the memory."""
 _HELM_VALUES = re.compile(r"addons\[\d+\]\.values\b")
 """The paths at which keys have types too, as in a values file. Elsewhere, a key is the text that was written."""
 _ALLOWED_TAGS = {
@@ -70,39 +78,33 @@ def flag_path(component: str, flag: str) -> str:
 
 def parse(content: bytes | str, name: str) -> ParsedYaml:
     """Parse one YAML document. Raises InvalidInput with a message that starts with the file name `name`."""
-    if len(content) > MAX_BYTES:
-        raise InvalidInput(f"{name}: larger than {MAX_BYTES >> 20} MiB", "check that this is the cluster.yaml file")
+    user_files.require_within(len(content), MAX_BYTES, name)
     try:
-        text = content.decode() if isinstance(content, bytes) else content
-    except UnicodeDecodeError as error:
-        raise InvalidInput(f"{name}: not UTF-8 text (byte {error.start})") from error
-    try:
-        loader = _Loader(text)
-        try:
-            node = loader.get_single_node()
-            return _StrictYamlReader(loader).read(node)
-        finally:
-            loader.dispose()
+        return _StrictYamlReader(content).read()
     except _Rejected as error:
         raise InvalidInput(_location_prefix(name, error.mark) + error.text, error.hint) from error
-    except yaml.MarkedYAMLError as error:
-        detail = ", ".join(part for part in (error.context, error.problem) if part)
-        raise InvalidInput(_location_prefix(name, error.problem_mark or error.context_mark) + detail) from error
-    except (yaml.YAMLError, OverflowError, ValueError) as error:
-        # PyYAML raises the last two for an invalid \U escape.
-        raise InvalidInput(f"{name}: {' '.join(str(error).split())}") from error
+    except yaml.YAMLError as error:
+        mark = error.problem_mark if isinstance(error, yaml.MarkedYAMLError) else None
+        raise InvalidInput(_location_prefix(name, mark) + kubectl_yaml.cause(error, content, MAX_DEPTH)) from error
+    except UnicodeError as error:  # a lone surrogate
+        raise InvalidInput(f"{name}: not Unicode text") from error
 
 
 def _location_prefix(name: str, mark: Any) -> str:
     return f"{name}:{mark.line + 1}:{mark.column + 1}: " if mark is not None else f"{name}: "
 
 
-def _position_of(node: yaml.Node) -> Position:
-    return Position(node.start_mark.line + 1, node.start_mark.column + 1)
+def _position_of(event: Any) -> Position:
+    return Position(event.start_mark.line + 1, event.start_mark.column + 1)
+
+
+def _is_empty(event: Any) -> bool:
+    """Return whether an event stands for a value of which nothing was written."""
+    return isinstance(event, yaml.ScalarEvent) and not (event.value or event.style or event.tag)
 
 
 class _Rejected(Exception):
-    """Valid YAML that uses a feature which is not allowed. `mark` is PyYAML's position of it."""
+    """Valid YAML that uses a feature which is not allowed. `mark` is libyaml's position of it."""
 
     def __init__(self, mark: Any, text: str, hint: str = "") -> None:
         super().__init__(text)
@@ -111,76 +113,108 @@ class _Rejected(Exception):
         self.hint = hint
 
 
-class _Loader(yaml.SafeLoader):
-    """Composes the nodes of a document. Rejects aliases and deep nesting before they can use memory or stack."""
-
-    def __init__(self, text: str) -> None:
-        super().__init__(text)
-        self.depth = 0
-        # The event with which each node starts. Unlike the node, it shows whether a tag was written.
-        self.events: dict[yaml.Node | None, Any] = {}
-
-    def compose_node(self, parent: yaml.Node | None, index: yaml.Node | int | None) -> yaml.Node:
-        event = self.peek_event()  # type: ignore[no-untyped-call]
-        if isinstance(event, yaml.AliasEvent):
-            raise _Rejected(event.start_mark, f"alias *{event.anchor} is not allowed", "repeat the value instead")
-        if self.depth >= MAX_DEPTH:
-            raise _Rejected(event.start_mark, f"nested more than {MAX_DEPTH} levels deep")
-        self.depth += 1
-        try:
-            node = super().compose_node(parent, index)
-            self.events[node] = event
-            return node
-        finally:
-            self.depth -= 1
-
-
 class _StrictYamlReader:
-    """Turns nodes into plain data, and records the fields of ParsedYaml on the way."""
+    """Turns the events of libyaml's parser into plain data, and records the fields of ParsedYaml on the way."""
 
-    def __init__(self, loader: _Loader) -> None:
-        self.loader = loader
-        self.values: dict[str, Position] = {}
-        self.keys: dict[str, Position] = {}
-        self.texts: dict[str, str] = {}
+    def __init__(self, content: bytes | str) -> None:
+        self._content = content
+        self._events: Iterator[Any] = yaml.parse(content, yaml.CSafeLoader)
+        self._values: dict[str, Position] = {}
+        self._keys: dict[str, Position] = {}
+        self._texts: dict[str, str] = {}
 
-    def read(self, node: yaml.Node | None) -> ParsedYaml:
-        data = None if node is None else self.value(node, "")
-        return ParsedYaml(data, self.values, self.keys, self.texts)
+    def read(self) -> ParsedYaml:
+        """Read the only document. Empty ones, such as after a last line `---`, do not count."""
+        documents = []
+        for event in self._events:
+            if not isinstance(event, yaml.DocumentStartEvent):
+                continue
+            root = next(self._events)
+            if _is_empty(root):
+                continue
+            if documents:
+                raise _Rejected(event.start_mark, "expected a single document, but found another")
+            documents.append(self._value(root, "", depth=0))
+        return ParsedYaml(documents[0] if documents else None, self._values, self._keys, self._texts)
 
-    def value(self, node: yaml.Node, path: str) -> Any:
-        self.values[path] = _position_of(node)
-        has_written_tag = bool(self.loader.events[node].tag)
-        if has_written_tag and node.tag not in _ALLOWED_TAGS:
-            raise _Rejected(node.start_mark, f"tag {node.tag} is not allowed")
-        if isinstance(node, yaml.MappingNode):
-            return self.mapping(node, path)
-        if isinstance(node, yaml.SequenceNode):
-            return [self.value(item, child(path, number)) for number, item in enumerate(node.value)]
-        self.texts[path] = node.value
-        return self.scalar(node)
+    def _value(self, event: Any, path: str, depth: int) -> Any:
+        _require_allowed(event)
+        if depth >= MAX_DEPTH:
+            raise _Rejected(event.start_mark, f"nested more than {MAX_DEPTH} levels deep")
+        if len(self._values) >= MAX_VALUES:
+            raise _Rejected(event.start_mark, f"more than the limit of {MAX_VALUES:,} values")
+        self._values[path] = _position_of(event)
+        if isinstance(event, yaml.MappingStartEvent):
+            return self._mapping(path, depth, is_flow=bool(event.flow_style))
+        if isinstance(event, yaml.SequenceStartEvent):
+            return [self._value(item, child(path, number), depth + 1) for number, item in enumerate(self._children())]
+        self._texts[path] = event.value
+        return _scalar(event)
 
-    def scalar(self, node: yaml.Node) -> Any:
-        try:
-            return kubectl_yaml.scalar(self.loader.events[node])
-        except ValueError as error:
-            raise _Rejected(node.start_mark, f"invalid value: {error}") from error
+    def _children(self) -> Iterator[Any]:
+        """Yield the first event of each item or key in the current collection. The caller reads the rest of it."""
+        while not isinstance(event := next(self._events), yaml.CollectionEndEvent):
+            yield event
 
-    def mapping(self, node: yaml.MappingNode, path: str) -> dict[str, Any]:
+    def _mapping(self, path: str, depth: int, *, is_flow: bool) -> dict[str, Any]:
         result: dict[str, Any] = {}
-        for key_node, value_node in node.value:
-            if key_node.tag == "tag:yaml.org,2002:merge":
-                raise _Rejected(key_node.start_mark, "merge keys (<<) are not allowed", "repeat the values instead")
-            if not isinstance(key_node, yaml.ScalarNode):
-                raise _Rejected(key_node.start_mark, "a key must be a string")
-            key = key_node.value
-            if _HELM_VALUES.match(path):
-                # As in a values file, a key has a type too: `on` becomes "true".
-                key = kubectl_yaml.key_text(self.scalar(key_node))
+        for key_event in self._children():
+            key = _key(key_event, path)
             key_path = child(path, key)
+            if len(key_path) > MAX_PATH:
+                raise _Rejected(key_event.start_mark, f"with its parents, the key exceeds {MAX_PATH} characters")
             if key in result:
-                first_line = self.keys[key_path].line
-                raise _Rejected(key_node.start_mark, f"duplicate key {key_path} (first set in line {first_line})")
-            self.keys[key_path] = _position_of(key_node)
-            result[key] = self.value(value_node, key_path)
+                first_line = self._keys[key_path].line
+                raise _Rejected(key_event.start_mark, f"duplicate key {key_path} (first set in line {first_line})")
+            value_event = next(self._events)
+            if is_flow and _is_empty(value_event) and not self._has_colon(key_event, value_event):
+                # The text may be the rest of a password, so the message does not repeat it.
+                raise _Rejected(
+                    key_event.start_mark,
+                    "a key without a value; between { and }, a comma ends a value",
+                    'put a value that has a comma in quotes, as in {name: "a,b"}',
+                )
+            self._keys[key_path] = _position_of(key_event)
+            result[key] = self._value(value_event, key_path, depth + 1)
         return result
+
+    def _has_colon(self, key_event: Any, value_event: Any) -> bool:
+        """Return whether a key was written as in `{key: }`, and not as in `{key}`. The events of both are equal."""
+        first_after_key = bisect.bisect_left(self._colons, key_event.end_mark.index)
+        return first_after_key < len(self._colons) and self._colons[first_after_key] <= value_event.start_mark.index
+
+    @cached_property
+    def _colons(self) -> list[int]:
+        """The offsets of the colons that follow a key, up to the first syntax error."""
+        offsets = []
+        with contextlib.suppress(yaml.YAMLError):
+            for token in yaml.scan(self._content, yaml.CSafeLoader):
+                if isinstance(token, yaml.ValueToken):
+                    offsets.append(token.start_mark.index)
+        return offsets
+
+
+def _require_allowed(event: Any) -> None:
+    if isinstance(event, yaml.AliasEvent):
+        raise _Rejected(event.start_mark, f"alias *{event.anchor} is not allowed", "repeat the value instead")
+    if event.tag and event.tag != "!" and event.tag not in _ALLOWED_TAGS:
+        raise _Rejected(event.start_mark, f"tag {event.tag} is not allowed")
+
+
+def _scalar(event: Any) -> Any:
+    try:
+        return kubectl_yaml.scalar(event)
+    except ValueError as error:
+        raise _Rejected(event.start_mark, f"invalid value: {error}") from error
+
+
+def _key(event: Any, parent_path: str) -> str:
+    _require_allowed(event)
+    if not isinstance(event, yaml.ScalarEvent):
+        raise _Rejected(event.start_mark, "a key must be a string")
+    if event.value == "<<" and not event.style:
+        raise _Rejected(event.start_mark, "merge keys (<<) are not allowed", "repeat the values instead")
+    if _HELM_VALUES.match(parent_path):
+        # As in a values file, a key has a type too: `on` becomes "true".
+        return kubectl_yaml.key_text(_scalar(event))
+    return str(event.value)

@@ -16,6 +16,19 @@ def exists(path: Path) -> bool:
     return _mode(path) is not None
 
 
+def is_taken(path: Path) -> bool:
+    """Return whether anything has this name, even a symbolic link whose target is missing."""
+    return _mode(path, follow_symlinks=False) is not None
+
+
+def is_visible(path: Path) -> bool:
+    """Return whether `path` exists in a directory that this user may search. Never use it to guard a write."""
+    try:
+        return exists(path)
+    except PermissionError:
+        return False
+
+
 def is_file(path: Path) -> bool:
     """Return whether `path` is a regular file, or a symbolic link to one."""
     mode = _mode(path)

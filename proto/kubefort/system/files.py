@@ -206,7 +206,7 @@ def set_aside(path: Path, name: str) -> Path:
     """
     target = path.with_name(name)
     number = 1
-    while os.path.lexists(target):
+    while file_status.is_taken(target):
         number += 1
         target = path.with_name(f"{name}.{number}")
     os.replace(path, target)

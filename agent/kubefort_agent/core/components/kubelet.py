@@ -19,6 +19,7 @@ from kubefort.kubeadm.certificates import KUBELET_SERVING, KUBELET_SERVING_CRT, 
 from kubefort.kubeadm.node_pools import POOL_LABEL
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.settings.cluster import FlagValue, Taint, arguments, flag_values
+from kubefort.model.settings.defaults import KUBELET_FLAGS_ARE_ESCAPED, SPECIAL_TO_SYSTEMD
 from kubefort.model.versions import ROLE_KEY
 from kubefort.system.paths import KUBELET, KUBERNETES, MANIFESTS, PKI
 
@@ -201,7 +202,11 @@ def kubelet(context: Context) -> tuple[Resource, ...]:
 
 def _flags_file(context: Context) -> bytes:
     """Return the content of the environment file that gives kubelet its flags."""
-    command_line = " ".join(f"--{flag}={value}" for flag, value in arguments(flags(context)))
+    words = [f"--{flag}={value}" for flag, value in arguments(flags(context))]
+    if context.spec.defaults_version >= KUBELET_FLAGS_ARE_ESCAPED:
+        # systemd splits $KUBELET_KUBEADM_ARGS into words, and takes any character after a backslash as it is.
+        words = [SPECIAL_TO_SYSTEMD.sub(r"\\\g<0>", word) for word in words]
+    command_line = " ".join(words)
     return f"KUBELET_KUBEADM_ARGS={json.dumps(command_line, ensure_ascii=False)}\n".encode()
 
 

@@ -96,7 +96,7 @@ class CniPlugin(Resource):
     async def _check(self, host: Host) -> tuple[str, ...]:
         """Return how the plugin differs. A file that the agent did not write always counts as in sync."""
         plugin = host.path(self.path)
-        if not os.path.lexists(plugin):
+        if not file_status.is_taken(plugin):
             return (f"{self.path}: is missing",)
         written_digests = self._written_digests(host)
         if not written_digests or file_status.is_symlink(plugin):

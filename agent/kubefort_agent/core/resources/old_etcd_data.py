@@ -1,7 +1,6 @@
 """Old etcd data. The agent renames `member`; only the operator deletes it (docs/concepts/data-retention.md)."""
 
 import errno
-import os
 import time
 from pathlib import Path
 
@@ -26,7 +25,7 @@ def set_aside(data_directory: Path, name: str) -> None:
     Raises KubefortError if `member` is a mount point.
     """
     member = data_directory / "member"
-    if not os.path.lexists(member):
+    if not file_status.is_taken(member):
         return
     try:
         files.set_aside(member, name)

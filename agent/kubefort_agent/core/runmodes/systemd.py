@@ -149,11 +149,11 @@ def quoted(word: str, *, in_command: bool = True) -> str:
     word = word.replace("%", "%%")
     if in_command:  # systemd expands variables only there
         word = word.replace("$", "$$")
-    has_special_characters = any(character in word for character in " \t\n\"'\\;")
+    has_special_characters = any(character in word for character in " \t\r\n\"'\\;")
     if word and not has_special_characters:
         return word
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n").replace("\t", "\\t")
-    return f'"{escaped}"'
+    return '"' + escaped.replace("\r", "\\r") + '"'  # to systemd, a carriage return ends a line too
 
 
 def _is_under(mount: Mount, directories: tuple[str, ...]) -> bool:

@@ -57,7 +57,7 @@ class Rebuildable:
         List the damaged path last, so that an interrupted move leaves the evidence for the next attempt. Return False
         and change nothing if `was_tried`, or if no path exists. Raises Refused if a path holds a mount, or OSError.
         """
-        present = [path for path in paths if os.path.lexists(host.path(path))]
+        present = [path for path in paths if file_status.is_taken(host.path(path))]
         if not present or self.was_tried(host):
             return False
         directories = tuple(str(path) for path in present if not file_status.is_symlink(host.path(path)))

@@ -278,7 +278,7 @@ def _describe_error(error: KubefortError | OSError) -> str:
 
 def check_target(path: Path) -> None:
     """Raise InvalidInput unless `path` is a new file in a directory that is writable."""
-    if os.path.lexists(path):
+    if file_status.is_taken(path):
         raise InvalidInput(f"{path} already exists", "choose another name with --output-file")
     if not file_status.is_dir(path.parent) or not os.access(path.parent, os.W_OK):
         raise InvalidInput(f"cannot write to the directory {path.parent}", "choose another one with --output-file")

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import os
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from kubefort.errors import Refused, Unavailable
 from kubefort.kubeadm.addresses import host_port, split_endpoint
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.pki import fleet_ca, identity
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 
 from kfctl.actions.setup.join import when_available
 from kfctl.api import credentials
@@ -31,7 +30,7 @@ async def reconnect(config: Path, address: str, wait_s: float, output: Output, *
     its addresses are set. The agent verifies the coordinator on every connection, and keeps the previous address.
     """
     host, enrolment_port = enrolment.parse_address(address, "pass the new IP address of the coordinator's host")
-    is_operator_machine = os.path.exists(config) and not os.path.exists(paths.IDENTITY)
+    is_operator_machine = file_status.is_visible(config) and not file_status.is_visible(paths.IDENTITY)
     if is_operator_machine or contexts.is_remote():
         await _reconnect_operator(config, host, output, dry_run=dry_run)
         return

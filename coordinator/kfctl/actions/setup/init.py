@@ -470,7 +470,7 @@ def _print_dry_run(cluster: Cluster, steps: list[str], warnings: list[str], repo
 def with_proxy(options: InitOptions, output: Output) -> InitOptions:
     """Return `options` with the proxy that the cluster takes from the environment. See `inherited_proxy`."""
     # Once the control plane exists, only `kfctl apply` changes its proxy.
-    if os.access(paths.KUBERNETES / "admin.conf", os.F_OK):
+    if file_status.is_visible(paths.KUBERNETES / "admin.conf"):
         return options
     file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     if options.cluster_file:

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import click
-from kubefort.config.host_files import read_file
+from kubefort.config.host_files import read_text_file
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.releases.bundle import MANIFEST, SIGNATURE, Architecture, read_bundle, read_manifest
 from kubefort.model.settings import http_proxy
@@ -85,7 +85,7 @@ def use_proxy(proxy: Proxy | None, directory: Path) -> None:
         password_file = directory / f"secrets/{secret_name(proxy.password_file)}"
     else:
         password_file = directory / proxy.password_file
-    password = read_file(password_file) if proxy.username else b""
+    password = read_text_file(password_file) if proxy.username else b""
     no_proxy = (*http_proxy.LOOPBACK, *proxy.no_proxy, environment.get("no_proxy"))
     direct_hosts = [entry for entry in no_proxy if entry]
     for variable, value in http_proxy.variables(proxy, password, direct_hosts).items():

@@ -6,7 +6,6 @@ and add its name to kubefort.model.settings.rollout_defaults.GateName. The gate 
 
 import asyncio
 import contextlib
-import os
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
@@ -15,7 +14,7 @@ import msgspec
 from kubefort.errors import KubefortError
 from kubefort.model.operations.operation import GateSettings
 from kubefort.model.settings.rollout_defaults import GateName
-from kubefort.system import files
+from kubefort.system import file_status, files
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
@@ -158,7 +157,8 @@ def _has_content(path: str, text: str) -> bool:
     """Return whether this host has a file at `path` with exactly this text."""
     content = text.encode()
     try:
-        return os.path.isfile(path) and os.path.getsize(path) == len(content) and Path(path).read_bytes() == content
+        file = Path(path)
+        return file_status.is_file(file) and file.stat().st_size == len(content) and file.read_bytes() == content
     except OSError:
         return False
 

@@ -15,6 +15,7 @@ from kubefort.model.reports.overview import SigningRequest
 from kubefort.model.settings.cluster import ProvidedCA
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority, csr_matches, load_csr
+from kubefort.system import user_files
 
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import CSRRecord
@@ -27,12 +28,12 @@ _RENEW_BELOW = 1 / 3
 def read(given: ProvidedCA) -> CertificateAuthority:
     """Load a provided CA. Raises InvalidInput unless the files hold a CA that all cluster clients can trust."""
     hint = "see `certificateAuthorities` in the output of `kfctl config print-defaults`"
+    where = "specify a file on the coordinator host"
+    certificates = user_files.read_text(Path(given.cert_file), hint=where)
+    key = user_files.read_text(Path(given.key_file), hint=where) if given.key_file else ""
     try:
-        chain = x509.load_pem_x509_certificates(Path(given.cert_file).read_bytes())
-        key = Path(given.key_file).read_text() if given.key_file else ""
+        chain = x509.load_pem_x509_certificates(certificates.encode())
         private_key = serialization.load_pem_private_key(key.encode(), None) if given.key_file else None
-    except OSError as error:
-        raise InvalidInput(f"{error.filename}: {error.strerror}", "specify a file on the coordinator host") from error
     except (ValueError, TypeError) as error:
         raise InvalidInput(f"{given.cert_file} or its key is not valid PEM, or has a passphrase", hint) from error
     signing_ca = chain[0]  # any further certificates lead up to the root

@@ -1,6 +1,5 @@
 """Releases: directories with the packages of one version of Kubefort and their SHA256SUMS."""
 
-import os
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -8,7 +7,7 @@ from pathlib import Path
 
 from kubefort.errors import InvalidInput
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import untrusted_files
+from kubefort.system import file_status, untrusted_files, user_files
 from kubefort.system.signatures import SignedFile
 
 SUMS = "SHA256SUMS"
@@ -51,7 +50,7 @@ class Release:
 
 def listed(sums: SignedFile, *, with_wheel: bool = False) -> list[re.Match[str]]:
     """Return the lines that name a package or, if wanted, kfctl's wheel, with the groups sha256, file and version."""
-    lines = sums.content.decode(errors="replace").splitlines()
+    lines = user_files.decode(sums.content, SUMS).splitlines()
     matches = [_LINE.fullmatch(line) for line in lines]
     if with_wheel:
         matches += [_WHEEL_LINE.fullmatch(line) for line in lines]
@@ -70,7 +69,7 @@ def read_release(directory: Path, keys: Sequence[str] = (), *, with_wheel: bool 
         signer = sums.verify(keys, SIGN_HINT)
         for line in listed(sums, with_wheel=with_wheel):
             file = directory / line["file"]
-            if os.path.lexists(file):
+            if file_status.is_taken(file):
                 packages.append(Artifact("package", line["file"], line["sha256"], size=file.lstat().st_size))
                 versions.add(line["version"])
     except OSError as error:

@@ -23,7 +23,7 @@ def test_schema_error_has_line_column_and_path(text: str, expected: str) -> None
 
 
 def test_all_errors_are_reported_together() -> None:
-    found = errors("nonsense: 1\ndomain: 7\nhosts:\n- {name: a, role: x}\n")
+    found = errors("nonsense: 1\ndomain: []\nhosts:\n- {name: a, role: x}\n")
     assert [line.split(": ")[0] for line in found] == ["c.yaml:3:1", "c.yaml:4:9", "c.yaml:6:19"]
 
 
@@ -39,14 +39,14 @@ REFUSED = [
     ("x: {<<: {a: 1}}", "f:1:5: merge keys (<<) are not allowed"),
     ("a: !!python/object/apply:os.system [id]", "f:1:4: tag tag:yaml.org,2002:python"),
     ("a: !secret b", "f:1:4: tag !secret"),
-    ("a: 1\n---\nb: 2\n", "f:2:1: expected a single document in the stream"),
+    ("a: 1\n---\nb: 2\n", "f:2:1: expected a single document"),
     ("a: [1\nb: 2\n", "f:2:"),
     ("? [a]\n: 1\n", "f:1:3: a key must be a string"),
     ("[" * 100, "f:1:41: nested more than 40 levels deep"),
     ("a: .inf", "f:1:4: invalid value"),
-    (b"a: \xff", "f: not UTF-8"),
+    (b"a: \xff", "f: invalid leading UTF-8"),
     ("a: \x07", "f: "),
-    ("#" * (strict_yaml.MAX_BYTES + 1), "f: larger than 1 MiB"),
+    ("#" * (strict_yaml.MAX_BYTES + 1), "f is larger than the limit of 1 MiB"),
 ]
 
 

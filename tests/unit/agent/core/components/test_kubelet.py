@@ -1,3 +1,4 @@
+import dataclasses
 import shlex
 from pathlib import Path
 from typing import Any
@@ -5,6 +6,7 @@ from typing import Any
 import pytest
 from kubefort.kubeadm.node_pools import POOL_LABEL
 from kubefort.model.hosts.spec import Node
+from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import ComponentSettings, Taint
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import configuration, flags, kubelet
@@ -12,6 +14,7 @@ from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system.facts import HostFacts
+from msgspec.structs import replace
 
 from tests.support.agent.specs import CP1, W1, make_cluster, make_context, make_spec
 
@@ -190,3 +193,11 @@ def test_kubeadm_drop_in_is_masked_by_an_empty_file() -> None:
     made = {r.path: r for r in kubelet(make_context()) if isinstance(r, File)}
     drop_in = made[Path("/etc/systemd/system/kubelet.service.d/10-kubeadm.conf")]
     assert (drop_in.content, drop_in.unit) == (b"", "kubelet.service")
+
+
+@pytest.mark.parametrize("value", ["x --anonymous-auth=true", "it's", 'say "a b"', "a\\ b\\"])
+def test_the_value_of_a_flag_stays_one_word(value: str) -> None:
+    context = make_context(components={"kubelet": ComponentSettings(extra_args={"provider-id": value})})
+    context = dataclasses.replace(context, spec=replace(context.spec, defaults_version=defaults.CURRENT))
+    (assignment,) = shlex.split(files(context)[FLAGS])
+    assert f"--provider-id={value}" in shlex.split(assignment.partition("=")[2])

@@ -141,6 +141,7 @@ def test_volumes_and_flags_of_the_operator_reach_units_and_containers() -> None:
         ("--a=$HOME", "--a=$$HOME"),
         ("--a=b;c", '"--a=b;c"'),
         ("--a=\\n", '"--a=\\\\n"'),
+        ("--a=b\rUser=root", '"--a=b\\rUser=root"'),
         ("", '""'),
     ],
 )
