@@ -121,6 +121,7 @@ nav:
   - Reference:
       - kfctl: reference/kfctl.md
       - reference/cluster-yaml.md
+      - reference/input-files.md
       - reference/component-settings.md
       - reference/cis.md
       - reference/package.md

@@ -17,6 +17,7 @@ from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.settings import host_files, http_proxy
 from kubefort.model.settings.cluster import Cluster, HostFile, Proxy, Registry
+from kubefort.system import user_files
 
 MAX_FILES = 64
 DEFAULT_REGISTRY = "_default"
@@ -301,12 +302,28 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
     """
     local_names = [name for name in host_files.sources(cluster) if not host_files.is_stored(name)]
     contents = {name: read_file(directory / name) for name in local_names}
+    _decode_text_files(cluster, directory, contents)
     for registry in cluster.registries.values():
         if registry.ca_file in contents:
             require_certificates(directory / registry.ca_file, contents[registry.ca_file])
     _require_passwords(cluster, directory, contents)
     _require_valid_authentication_config(cluster, current or cluster, directory, contents)
     return contents
+
+
+def _decode_text_files(cluster: Cluster, directory: Path, contents: dict[str, bytes]) -> None:
+    """Replace each password and CA in `contents` by its text. The entries of `files` stay as they are."""
+    copied = {file.source for owner in (cluster, *cluster.node_pools) for file in owner.files}
+    for name in host_files.sources(replace(cluster, files=(), node_pools=())):
+        if name not in contents:
+            continue
+        text = user_files.decode(contents[name], str(directory / name)).encode()
+        if name in copied and text != contents[name]:
+            raise InvalidInput(
+                f"{directory / name} starts with a byte order mark, which `files` would copy and another setting omit",
+                "save it as UTF-8 without a byte order mark",
+            )
+        contents[name] = text
 
 
 def _require_passwords(cluster: Cluster, directory: Path, contents: Mapping[str, bytes]) -> None:
@@ -352,15 +369,11 @@ def require_certificates(path: Path, content: bytes) -> None:
 
 
 def read_file(path: Path) -> bytes:
-    """Return a file that cluster.yaml names. Raises InvalidInput if it is unreadable or too large."""
-    try:
-        with path.open("rb") as stream:
-            content = stream.read(host_files.MAX_BYTES + 1)
-    except OSError as error:
-        raise InvalidInput(
-            f"cannot read {path}: {error.strerror}",
-            "check the path; a relative path starts at cluster.yaml's directory",
-        ) from error
-    if len(content) > host_files.MAX_BYTES:
-        raise InvalidInput(f"{path} is larger than {host_files.MAX_BYTES} bytes", "copy it to the hosts in another way")
-    return content
+    """Return a file that cluster.yaml names, as it is. Raises InvalidInput if it is unreadable or too large."""
+    hint = "check the path; a relative path starts at cluster.yaml's directory"
+    return user_files.read_bytes(path, host_files.MAX_BYTES, hint)
+
+
+def read_text_file(path: Path) -> bytes:
+    """Return a password or a CA that cluster.yaml names, in UTF-8 without a byte order mark. Raises InvalidInput."""
+    return user_files.decode(read_file(path), str(path)).encode()

@@ -9,17 +9,19 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from kubefort.config import bgp, complete, fields, kubeadm_forms, partial, schema_check, strict_yaml
+from kubefort.config import bgp, complete, fields, kubeadm_forms, partial, schema_check, spellings, strict_yaml
 from kubefort.config.problem import ConfigProblem
-from kubefort.config.validation import validate
+from kubefort.config.validation import is_name, validate
 from kubefort.errors import InvalidInput
+from kubefort.kubeadm.addresses import public_port, split_endpoint
 from kubefort.model import document
 from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
 from kubefort.model.settings.defaults import CURRENT
 from kubefort.model.settings.host_files import is_stored
 from kubefort.model.settings.named_addons import KNOWN
 from kubefort.model.settings.removed_flags import in_version
-from kubefort.model.versions import minor_only, pinned
+from kubefort.model.versions import is_version, minor_only, pinned
+from kubefort.system import user_files
 
 WrittenSettings = Mapping[str, Any]
 """The data of a cluster.yaml as it was written, without defaults. Its keys tell which settings the file sets."""
@@ -120,6 +122,7 @@ def _check(
 ) -> tuple[CheckedFile, WrittenSettings, list[complete.KeptSetting]]:
     current = running.cluster if running else None
     source = strict_yaml.parse(content, name)
+    spellings.normalize(source, ClusterFile)
     # This also rewrites a version such as 1.36 in `source`. The result is None if there was none to rewrite.
     full_version = _resolve_minor_version(source, current)
     data = source.data
@@ -146,6 +149,7 @@ def _check(
 
     if file is not None:
         file = _with_encryption_default(file, data)
+        file = _with_endpoint_port(file, data, current)
         # Validation needs a patch version, but the returned file leaves that choice to the caller.
         file_to_validate = msgspec.structs.replace(file, kubernetes_version=full_version or file.kubernetes_version)
         reported = _validate_settings(file_to_validate, data, current)
@@ -178,6 +182,16 @@ def _with_encryption_default(file: ClusterFile, data: WrittenSettings) -> Cluste
     return file
 
 
+def _with_endpoint_port(file: ClusterFile, data: WrittenSettings, current: Cluster | None) -> ClusterFile:
+    """Give an endpoint that is only a name or an IPv4 address the port that it has now, or that the hosts serve on."""
+    if not is_name(file.endpoint):
+        return file
+    port = public_port(overlay(current, file, data) if current else file)
+    if current and current.endpoint.startswith(f"{file.endpoint}:"):
+        _, port = split_endpoint(current.endpoint)
+    return msgspec.structs.replace(file, endpoint=f"{file.endpoint}:{port}")
+
+
 def _validate_settings(file: ClusterFile, data: WrittenSettings, current: Cluster | None) -> list[ConfigProblem]:
     """Return the problems of the cluster that would result from the file: a new one, or `current` after the change."""
     if current:
@@ -194,7 +208,7 @@ def _validate_settings(file: ClusterFile, data: WrittenSettings, current: Cluste
 
 
 def _resolve_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | None) -> str | None:
-    """Rewrite a kubernetesVersion without a patch in `source`, and return a full version to validate with.
+    """Rewrite a kubernetesVersion without a patch or a "v" in `source`, and return a version to validate with.
 
     If the cluster runs any patch of that minor version, the value becomes the running version, so that the same file
     never starts a second upgrade. Otherwise it gets the form v1.36, and the caller chooses the patch. Returns None if
@@ -202,11 +216,10 @@ def _resolve_minor_version(source: strict_yaml.ParsedYaml, current: Cluster | No
     """
     key = "kubernetesVersion"
     written = source.data.get(key) if isinstance(source.data, dict) else None
-    if isinstance(written, float):
-        # YAML reads 1.30 as the number 1.3.
-        written = source.texts[key]
     if not isinstance(written, str):
         return None
+    if is_version(written):
+        source.data[key] = "v" + written.removeprefix("v")
     try:
         minor = minor_only(written)
         if not minor:
@@ -261,12 +274,8 @@ def _written_fields(settings: msgspec.Struct, kind: type[msgspec.Struct], writte
 
 
 def read(path: Path) -> bytes:
-    """Return the content of cluster.yaml, at most one byte more than `parse` accepts. Raises InvalidInput."""
-    try:
-        with path.open("rb") as stream:
-            return stream.read(strict_yaml.MAX_BYTES + 1)
-    except OSError as error:
-        raise InvalidInput(f"cannot read {path}: {error.strerror}", "check the path and its permissions") from error
+    """Return the content of cluster.yaml. Raises InvalidInput."""
+    return user_files.read_bytes(path, strict_yaml.MAX_BYTES)
 
 
 def parse(content: bytes, name: str, current: Cluster | None = None) -> tuple[ClusterFile, list[str]]:
@@ -289,6 +298,7 @@ def load(path: Path) -> tuple[ClusterFile, list[str]]:
 def explicit_settings(content: bytes, name: str) -> WrittenSettings:
     """Return what a cluster.yaml sets explicitly, without defaults. It is empty if the file is no mapping."""
     source = strict_yaml.parse(content, name)
+    spellings.normalize(source, ClusterFile)
     kubeadm_forms.normalize(source)
     return source.data if isinstance(source.data, dict) else {}
 

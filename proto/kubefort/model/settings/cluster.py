@@ -388,8 +388,8 @@ class Cluster(Document, frozen=True):
     domain: Annotated[str, Setting(public=True)] = "cluster.local"
     """DNS domain of Services."""
     endpoint: Annotated[str, Setting("operation", public=True)] = ""
-    """`HOST:PORT` of the API for clients outside the control plane. If empty, the virtual IP or the first host, on the
-    load balancer's port if there is one."""
+    """`HOST[:PORT]` of the API for clients outside the control plane. If empty, the virtual IP or the first host. The
+    port is by default that of the load balancer if there is one, and otherwise 6443."""
     vip: Annotated[VirtualIP | None, Setting("operation", public=True)] = None
     """[Virtual IP](../concepts/virtual-ip.md) of the API, held by one healthy control-plane host at a time. `null`
     removes it.

@@ -5,10 +5,11 @@ A host has a version too, which decides its flags and files. It gets the newest 
 that changes nothing on the host.
 """
 
+import re
 from collections.abc import Callable
 from typing import NamedTuple
 
-from kubefort.model.settings.cluster import Cluster, flag_values
+from kubefort.model.settings.cluster import Cluster, arguments, flag_values
 
 FIRST = 1
 """The version of Kubefort 0.1.0, which recorded none. A cluster that kubeadm has built also starts with it."""
@@ -16,6 +17,10 @@ CURRENT = 2
 
 ADMISSION_PLUGINS_ADD_UP = 2
 """From this version on, `enable-admission-plugins` in `extraArgs` adds to Kubefort's own plugins."""
+
+KUBELET_FLAGS_ARE_ESCAPED = 2
+"""From this version on, systemd neither splits a value of a kubelet flag nor removes its quotes and backslashes."""
+SPECIAL_TO_SYSTEMD = re.compile(r"""[ '"\\]""")
 
 NEWER_SETTINGS = {"store": FIRST, "deadHostSeconds": FIRST}
 """A path in cluster.yaml → the version that gave it its present default. Clusters from before 0.1.0 can have 0."""
@@ -44,7 +49,17 @@ def _replaces_node_restriction(cluster: Cluster) -> bool:
     return bool(enabled) and "NodeRestriction" not in named
 
 
+def _has_special_kubelet_flag(cluster: Cluster) -> bool:
+    return any(SPECIAL_TO_SYSTEMD.search(value) for _, value in arguments(cluster.component("kubelet").extra_args))
+
+
 HOST_CHANGES = (
+    HostChange(
+        KUBELET_FLAGS_ARE_ESCAPED,
+        "kubelet",
+        "pass each flag's value as it is, with its spaces, quotes and backslashes",
+        _has_special_kubelet_flag,
+    ),
     HostChange(
         ADMISSION_PLUGINS_ADD_UP,
         "kube-apiserver",
