@@ -10,6 +10,23 @@ permissions:
   contents: read
 
 jobs:
+  outdated:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
+        with:
+          python-version-file: .python-version
+      - name: Install the tools
+        run: make .venv/.ready
+      - name: List the pins that upstream has passed
+        env:
+          GITHUB_TOKEN: ${{ github.token }}
+        run: make outdated
+
   # One job for each journey, because GitHub ends a job after six hours.
   gate:
     strategy:

@@ -21,7 +21,7 @@ MAX_ABORTS = 4
 """An abort leads to other fixes, each of which may need it again. But a schedule starts its operation without end."""
 ADVICE = {
     *("BackupMissing", "SingleCoordinator", "KubernetesOutdated", "EvenControlPlaneCount"),
-    *("DNSOnOneHost", "NoSchedulableNode", "ContainerdOutdated"),
+    *("DNSOnOneHost", "NoSchedulableNode", "EtcdOutdated", "ContainerdOutdated", "RuncOutdated"),
 }
 """Lasting risks of a cluster that works. The operator accepts them."""
 

@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+from kubefort.errors import KubefortError
 from kubefort.kubeadm.addresses import network_of
 from kubefort.model.hosts.status import Facts
 from kubefort.system import file_status
 from kubefort.system.files import text_or_empty
 
 from kubefort_agent.system import processes
+from kubefort_agent.system.binary_versions import installed_version
 from kubefort_agent.system.network import interfaces
 from kubefort_agent.system.runtimes import containerd_config, installations
 
@@ -54,6 +56,7 @@ class HostFacts:
             see kubefort_agent.core.components.bundled_runtime.planned_facts.
         memory: The size of the memory in bytes.
         selinux: Whether SELinux is enabled, in enforcing or permissive mode.
+        haproxy_version: The version of the host's HAProxy package. Empty if it has none that works.
     """
 
     cgroup_driver: str = "systemd"
@@ -68,6 +71,7 @@ class HostFacts:
     cpus: int = 2
     memory: int = 2**31
     selinux: bool = False
+    haproxy_version: str = ""
 
 
 def os_release(root: Path = Path("/")) -> dict[str, str]:
@@ -119,15 +123,24 @@ def _find_cni_directory(root: Path) -> str:
     return _CNI_DIRECTORIES[0]
 
 
+async def _haproxy_version(root: Path) -> str:
+    try:
+        return await installed_version(str(root / "usr/sbin/haproxy"), flag="-v")
+    except KubefortError, OSError:  # most hosts do not use it
+        return ""
+
+
 async def gather(root: Path = Path("/")) -> HostFacts:
     """Gather the facts of the host whose file system is at `root`."""
     version = cgroup_version(root)
+    certs_directory = await containerd_config.certs_directory(root)  # before `locations`, which relies on it
     return HostFacts(
         cgroup_driver=_cgroup_driver(version, root),
         cgroup_version=version,
         containerd_version=await installations.own_containerd_version(),
         containerd_socket=containerd_config.locations(root).socket,
-        containerd_certs_dir=await containerd_config.certs_directory(root),
+        containerd_certs_dir=certs_directory,
+        haproxy_version=await _haproxy_version(root),
         selinux=file_status.exists(root / "sys/fs/selinux/enforce"),
         os_family=os_family(os_release(root)),
         cni_bin_dir=installations.own_cni_directory(root) or _find_cni_directory(root),

@@ -198,5 +198,6 @@ async def wait_until_gone(name: str, ports: tuple[int, ...], argument: str, root
         if not blockers:
             return
         if time.monotonic() >= deadline:
-            raise KubefortError(f"{name} did not stop: {', '.join(blockers)}", f"run `crictl ps --name {name}`")
+            hint = f"run `pgrep -af {name}` to see its processes, and `ss -ltnp` to see which process has a port"
+            raise KubefortError(f"{name} did not stop: {', '.join(blockers)}", hint)
         await asyncio.sleep(POLL_INTERVAL_S)

@@ -53,7 +53,7 @@ def _parse_releases(
         name, _, version = value.partition("=")
         if name not in RELEASES or not re.fullmatch(r"v?\d+\.\d+\.\d+(-[0-9A-Za-z.]+)?", version):
             raise click.BadParameter(
-                f"found {value!r}, expected NAME=VERSION such as runc=1.5.2; the names are {', '.join(RELEASES)}"
+                f"found {value!r}, expected NAME=VERSION such as runc=1.5.4; the names are {', '.join(RELEASES)}"
             )
         releases.append((name, version.removeprefix("v")))
     return tuple(releases)
@@ -86,7 +86,7 @@ def source_options(function: Callable[..., Any]) -> Callable[..., Any]:
         metavar="NAME=VERSION",
         callback=_parse_releases,
         help="Version of containerd, runc, cni-plugins, crictl or helm to download instead of the default, such as "
-        "runc=1.5.2. Can be repeated.",
+        "runc=1.5.4. Can be repeated.",
     )
     @functools.wraps(function)
     def wrapper(*args: Any, **values: Any) -> Any:

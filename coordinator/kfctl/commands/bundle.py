@@ -140,7 +140,9 @@ def list_bundles(config: Path, output: Output) -> None:
     help="Additional container image to include, by tag or by digest. Can be repeated.",
 )
 @click.option(
-    "--etcd", metavar="VERSION", help="etcd release to include. Defaults to the one that kubeadm uses for VERSION."
+    "--etcd",
+    metavar="VERSION",
+    help="etcd release to include. Defaults to the newest known patch of the minor version that kubeadm uses.",
 )
 @click.option("--containerd", metavar="VERSION", help="containerd release to include, or none.")
 @click.option("--runc", metavar="VERSION", help="runc release to include with containerd.")
@@ -186,7 +188,7 @@ def create(
       kfctl bundle create --config cluster.yaml --base /root/bundle --output-dir /root/bundle-2
       # Include the image for the haproxy load balancer
       kfctl bundle create v1.36.7 --image docker.io/library/haproxy:3.2-alpine
-      # Create a bundle with the etcd that must run before etcd 3.7
+      # Create a bundle with another release of etcd
       kfctl bundle create v1.36.7 --etcd 3.6.16
       # Create a bundle for ARM hosts that have their own containerd
       kfctl bundle create v1.36.7 --architecture arm64 --containerd none
@@ -245,12 +247,13 @@ def _default_version(base: Manifest | None, config: ClusterConfigFile | None) ->
 def _version_warnings(contents: BundleContents, base: Manifest | None) -> list[str]:
     """Return warnings about outdated or untested releases that would be downloaded."""
     warnings: list[str | None] = [outdated.warning("Kubernetes", contents.version)]
-    # A base bundle of the same version brings its own containerd.
+    # A base bundle of the same version brings its own containerd, runc and etcd.
     keeps_runtime_of_base = base is not None and base.kubernetes_version == contents.version
     if not keeps_runtime_of_base:
-        containerd_version = contents.releases().get("containerd")
-        if containerd_version:
-            warnings.append(outdated.warning("containerd", containerd_version))
+        releases = contents.releases()
+        warnings.append(outdated.warning("containerd", releases.get("containerd", "")))
+        warnings.append(outdated.warning("runc", releases.get("runc", "")))
+        warnings.append(outdated.warning("etcd", contents.etcd or ""))
     warnings.append(untested_version_warning(parse(contents.version)))
     return [warning for warning in warnings if warning]
 

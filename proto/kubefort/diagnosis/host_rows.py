@@ -30,6 +30,7 @@ class Traits(NamedTuple):
     agent_version: str
     run_modes: tuple[tuple[str, RunMode], ...]
     containerd_version: str
+    runc_version: str
 
 
 class Row(NamedTuple):
@@ -91,11 +92,14 @@ def row_of(host: HostOverview, now: float, version: str = "") -> Row:
 def _traits(host: HostOverview) -> Traits:
     agent_version = ""
     containerd_version = ""
+    runc_version = ""
     if host.status:
         agent_version = host.status.version
         if runtime := host.status.runtime:
             containerd_version = runtime.bundled_containerd or runtime.own_containerd
-    return Traits(host.role, host.kubernetes_version, agent_version, tuple(host.run_modes.items()), containerd_version)
+            runc_version = runtime.bundled_runc or runtime.own_runc
+    run_modes = tuple(host.run_modes.items())
+    return Traits(host.role, host.kubernetes_version, agent_version, run_modes, containerd_version, runc_version)
 
 
 def _first_certificate_to_expire(host: HostOverview) -> CertificateExpiry | None:
@@ -175,6 +179,7 @@ def _summarize(rows: Sequence[Row], query: HostQuery, matched: int) -> FleetSumm
     kubernetes_versions: Counter[str] = Counter()
     agent_versions: Counter[str] = Counter()
     containerd_versions: Counter[str] = Counter()
+    runc_versions: Counter[str] = Counter()
     run_modes: dict[str, dict[RunMode, int]] = {}
     for traits, count in Counter([row.traits for row in rows]).items():
         roles[traits.role] += count
@@ -182,6 +187,8 @@ def _summarize(rows: Sequence[Row], query: HostQuery, matched: int) -> FleetSumm
         agent_versions[traits.agent_version] += count
         if traits.containerd_version:
             containerd_versions[traits.containerd_version] += count
+        if traits.runc_version:
+            runc_versions[traits.runc_version] += count
         for component, mode in traits.run_modes:
             hosts_by_mode = run_modes.setdefault(component, {})
             hosts_by_mode[mode] = hosts_by_mode.get(mode, 0) + count
@@ -196,6 +203,7 @@ def _summarize(rows: Sequence[Row], query: HostQuery, matched: int) -> FleetSumm
         kubernetes_versions=dict(kubernetes_versions),
         agent_versions=dict(agent_versions),
         containerd_versions=dict(containerd_versions),
+        runc_versions=dict(runc_versions),
         run_modes=run_modes,
         earliest_expiry=min(expiries, key=lambda expiry: (expiry.not_after, expiry.name, expiry.host), default=None),
         not_found=tuple(sorted(not_found)),

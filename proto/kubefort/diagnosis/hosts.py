@@ -290,7 +290,9 @@ def _show_logs(host: str, component: str, run_mode: str | None, *, connected: bo
     if connected and component != "docker":
         return fixes.logs(component, host)
     if run_mode == "static-pod":
-        return fixes.shell(f"crictl logs --tail 50 $(crictl ps --all --latest --quiet --name {component})", host=host)
+        # Not every host has crictl. The kubelet keeps a file for each run of a container.
+        runs = f"/var/log/pods/kube-system_{component}-*/{component}/*.log"
+        return fixes.shell(f"ls -t {runs} | head -n 1 | xargs -r tail -n 50", host=host)
     if run_mode == "docker":
         return fixes.shell(f"docker logs --tail 50 kubefort-{component}", host=host)
     return fixes.journal(unit_name(component), host)

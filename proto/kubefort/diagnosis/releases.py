@@ -1,4 +1,4 @@
-"""Report the versions of Kubernetes and containerd in a cluster that should be replaced."""
+"""Report the versions of Kubernetes, etcd, containerd and runc in a cluster that should be replaced."""
 
 from collections.abc import Iterator
 
@@ -15,12 +15,18 @@ def problems(overview: Overview) -> Iterator[Finding]:
     for version in sorted({overview.cluster.kubernetes_version, *overview.summary.kubernetes_versions}):
         if message := outdated.warning("Kubernetes", version):
             yield findings.KUBERNETES_OUTDATED.report(message, subject=version)
-    yield from of_containerd(overview)
+    if message := outdated.warning("etcd", overview.etcd_version):
+        yield findings.ETCD_OUTDATED.report(message, subject=overview.etcd_version)
+    yield from of_runtimes(overview)
 
 
-def of_containerd(overview: Overview) -> Iterator[Finding]:
-    """Yield one warning for each outdated version of containerd that a host uses."""
+def of_runtimes(overview: Overview) -> Iterator[Finding]:
+    """Yield one warning for each outdated version of containerd or runc that a host uses."""
     for version, host_count in sorted(overview.summary.containerd_versions.items()):
         if message := outdated.warning("containerd", version):
             detail = f"it runs on {host_count} host(s); {outdated.BACKPORTS}"
             yield findings.CONTAINERD_OUTDATED.report(message, detail, subject=version)
+    for version, host_count in sorted(overview.summary.runc_versions.items()):
+        if message := outdated.warning("runc", version):
+            detail = f"it runs on {host_count} host(s); {outdated.BACKPORTS}"
+            yield findings.RUNC_OUTDATED.report(message, detail, subject=version)

@@ -41,7 +41,7 @@ BALANCERS: tuple[BalancerKind, ...] = ("haproxy", "nginx")
 
 BALANCER_IMAGES: dict[BalancerKind, str] = {
     "haproxy": "docker.io/library/haproxy:3.2-alpine",
-    "nginx": "docker.io/library/nginx:1.28-alpine",
+    "nginx": "docker.io/library/nginx:1.30-alpine",
 }
 """The official images, included in a bundle so that load balancers can run as containers.
 

@@ -2,8 +2,8 @@
 
 Each row of ROWS applies from its version until a later row overrides it. A minor version newer than NEWEST is accepted
 (`VersionRules.beyond_table`) and uses the newest rules. The sources are kubeadm's output for 1.29 to 1.36
-(tests/parity), and the cited Kubernetes pull requests for the other versions. For 1.38, only the changelog up to
-v1.38.0-alpha.2 was read: it needs no row here, but has entries in the modules runtimes and removed_flags.
+(tests/parity), and the cited Kubernetes pull requests for the other versions. By its release notes, 1.38 needs no row
+here, but it has entries in the module removed_flags.
 """
 
 import re
@@ -34,11 +34,13 @@ PATCHES = {
 
 The numbers come from public release notes, and are not confirmed by a download. Online, the download site is asked.
 """
-ETCD_PATCHES = {5: 35, 6: 16, 7: 2}
-"""Minor version of etcd 3 → the patch to download for a step of etcd. Other bundles have kubeadm's etcd.
+ETCD_PATCHES = {5: 37, 6: 18, 7: 5}
+"""Minor version of etcd 3 → its newest known patch, which new bundles have. kubeadm's patch lags by months.
 
 docs/reference/package.md says where each version was confirmed.
 """
+CRICTL_PATCHES = {30: 1, 31: 1}
+"""Minor version → the newest patch of crictl, if that is not 0. crictl has the minor versions of Kubernetes."""
 
 CLUSTER_ADMINS = "kubeadm:cluster-admins"
 """The group of admin.conf, and the name of the ClusterRoleBinding that gives the group its rights."""
@@ -103,6 +105,21 @@ def pinned(text: str) -> str:
     return text if minor is None else f"v1.{minor}.{PATCHES.get(minor, 0)}"
 
 
+def newest_etcd(release: str) -> str:
+    """Return the newest known patch of the minor version of an etcd release such as 3.6.8. It is never an older one."""
+    match = re.fullmatch(r"3\.([0-9]{1,9})\.([0-9]{1,9})", release)
+    if match is None:
+        return release
+    minor = int(match[1])
+    patch = max(int(match[2]), ETCD_PATCHES.get(minor, 0))
+    return f"3.{minor}.{patch}"
+
+
+def crictl_release(minor: int) -> str:
+    """Return the release of crictl, such as 1.36.0, for a minor version of Kubernetes."""
+    return f"1.{minor}.{CRICTL_PATCHES.get(minor, 0)}"
+
+
 @dataclass(frozen=True)
 class VersionRules:
     """The version-dependent behaviour, using kubeadm's terms. The defaults are those of OLDEST."""
@@ -136,9 +153,9 @@ class VersionRules:
 
     # The releases that a bundle gets (containerd's RELEASES.md). docs/reference/package.md says where each version
     # was confirmed, and a test keeps that table complete.
-    containerd: str = "1.7.34"
-    runc: str = "1.4.4"
-    cni_plugins: str = "1.9.1"
+    containerd: str = "1.7.36"
+    runc: str = "1.4.5"
+    cni_plugins: str = "1.10.0"
     helm: str = "3.16.4"
     """Helm supports the Kubernetes version that it was built for and the three before (helm.sh, "Version skew")."""
 
@@ -150,7 +167,7 @@ class VersionRules:
 
 
 ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
-    ((30, 0), {"containerd": "2.0.14"}),
+    ((30, 0), {"containerd": "2.0.15"}),
     (
         (31, 0),
         {
@@ -163,7 +180,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
         },
     ),
     ((32, 0), {"scheduler_liveness_path": "/livez", "scheduler_readiness_path": "/readyz"}),  # kubernetes#126945
-    ((33, 0), {"containerd": "2.3.7", "runc": "1.5.2"}),  # the runc that this containerd is released with
+    ((33, 0), {"containerd": "2.3.9", "runc": "1.5.4"}),  # this containerd is released with runc 1.5
     (
         (34, 0),
         {
@@ -177,7 +194,7 @@ ROWS: tuple[tuple[tuple[int, int], dict[str, object]], ...] = (
             "cri_socket_annotation": False,
         },
     ),
-    ((35, 0), {"pod_infra_image_flag": False, "helm": "4.2.4"}),
+    ((35, 0), {"pod_infra_image_flag": False, "helm": "4.3.3"}),
     # kubernetes#138957 (1.37) was backported to 1.36.1 and a late 1.35 patch. The binding also works for 1.36.0.
     ((35, 5), {"apiserver_kubelet_client_organization": ""}),
     ((36, 0), {"flexvolume_mount": False}),

@@ -66,7 +66,7 @@ def source(operator: Operator, tmp_path_factory: pytest.TempPathFactory) -> Iter
         for each in (each for each in manifest["artifacts"] if each["kind"] == "image"):
             repository, _, tag = each["ref"].partition("/")[2].partition(":")
             images = {"arm64": image("arm64"), "amd64": mirror.read_image(built / each["file"])}
-            digest = mirror.push(registry, repository, tag, images)
+            digest = mirror.push(registry, repository, mirror.bundled_tag(repository, tag), images)
             if each["ref"] == bundle.TEST_IMAGE:
                 pinned = f"registry.k8s.io/{repository}:{tag}@{digest}"
             else:

@@ -37,7 +37,7 @@ WantedBy=sysinit.target
 """
 ON_ANY_NETWORK = (
     *("EndpointOnOneHost", "BackupMissing", "SnapshotMissing"),
-    *("KubernetesOutdated", "ContainerdOutdated"),
+    *("KubernetesOutdated", "EtcdOutdated", "ContainerdOutdated", "RuncOutdated"),
 )
 """The warnings about a new cluster with one control-plane host, and about the lab's versions."""
 

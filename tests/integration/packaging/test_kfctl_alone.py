@@ -225,7 +225,7 @@ def test_an_upgrade_downloads_for_the_hosts_and_uploads(user: Laptop, fake: Fake
     content = b"".join(upload.data for upload in fake.requests("UploadFile") if upload.name == MANIFEST)
     manifest = document.decode(content, Manifest, MANIFEST)
     assert manifest.architecture == "amd64"  # the Mac is arm64
-    assert manifest.etcd_version == "3.6.13"
+    assert manifest.etcd_version == "3.6.18"
     uploaded = {upload.name for upload in fake.requests("UploadFile")}
     assert uploaded >= {artifact.file for artifact in manifest.artifacts}
     (added,) = fake.requests("AddBundle")

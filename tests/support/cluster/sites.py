@@ -157,7 +157,7 @@ def _push_images(registry_url: str, built: Path, directory: Path) -> list[str]:
             continue
         path = built / artifact["file"]
         repository, _, tag = artifact["ref"].partition("/")[2].partition(":")
-        mirror.push(registry_url, repository, tag, {"amd64": mirror.read_image(path)})
+        mirror.push(registry_url, repository, mirror.bundled_tag(repository, tag), {"amd64": mirror.read_image(path)})
         references.append(artifact["ref"])
 
     nginx = _nginx(directory / "nginx", built / "images/busybox.tar")

@@ -105,7 +105,7 @@ def serving_site() -> Iterator[Site]:
         server.server_close()
 
 
-HELM = "/helm-v4.2.4-linux-amd64.tar.gz"
+HELM = "/helm-v4.3.3-linux-amd64.tar.gz"
 KUBEADM = b"""#!/bin/sh
 echo registry.k8s.io/etcd:3.6.13-0
 echo registry.k8s.io/coredns/coredns:v1.13.1
@@ -119,8 +119,8 @@ def publish_release(site: Site) -> Site:
         site.publish(f"/release/v1.36.2/bin/linux/amd64/{name}", content)
     tools = "/kubernetes-sigs/cri-tools/releases/download/v1.36.0/crictl-v1.36.0-linux-amd64.tar.gz"
     site.publish(tools, tarball("crictl", b"a crictl"))
-    etcd, name = "/etcd-io/etcd/releases/download/v3.6.13", "etcd-v3.6.13-linux-amd64.tar.gz"
-    directory = "etcd-v3.6.13-linux-amd64"
+    etcd, name = "/etcd-io/etcd/releases/download/v3.6.18", "etcd-v3.6.18-linux-amd64.tar.gz"
+    directory = "etcd-v3.6.18-linux-amd64"
     archive = tarball(
         f"{directory}/etcd", b"an etcd", f"{directory}/etcdctl", b"an etcdctl", f"{directory}/etcdutl", b"x"
     )
@@ -128,7 +128,7 @@ def publish_release(site: Site) -> Site:
     site.files[f"{etcd}/SHA256SUMS"] = f"{sha(b'')}  other.zip\n{sha(archive)}  {name}\n".encode()
     helm = tarball("linux-amd64/LICENSE", b"", "linux-amd64/helm", b"a helm")
     site.files |= {HELM: helm, f"{HELM}.sha256sum": f"{sha(helm)}  {HELM[1:]}\n".encode()}
-    site.image("etcd", "3.6.13-0", b"etcd")
+    site.image("etcd", "3.6.18-0", b"etcd")
     site.image("coredns/coredns", "v1.13.1", b"coredns")
     return site
 

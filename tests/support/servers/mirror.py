@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kubefort.model.versions import parse, rules
+from kubefort.model.versions import crictl_release, newest_etcd, parse, rules
 
 _OCI, _DOCKER = "application/vnd.oci.image", "application/vnd.docker"
 # format → media types of its index, manifests, configs and layers
@@ -85,13 +85,21 @@ def push(url: str, repository: str, tag: str, images: Mapping[str, Image], image
     return str(manifest(index_type, tag, manifests=entries)["digest"])
 
 
+def bundled_tag(repository: str, tag: str) -> str:
+    """Return the tag that a new bundle takes for an image that kubeadm names. Only etcd's differs."""
+    return f"{newest_etcd(tag.partition('-')[0])}-0" if repository == "etcd" else tag
+
+
 def kubeadm(references: list[str]) -> bytes:
     """Return a stand-in for kubeadm that lists these images."""
     return f"#!/bin/sh\necho {' '.join(references)}\n".encode()
 
 
 def releases(version: str, etcd: str, architecture: str, binaries: Mapping[str, bytes]) -> dict[str, bytes]:
-    """Return path → content for dl.k8s.io, GitHub and get.helm.sh. A binary defaults to its name and architecture."""
+    """Return path → content for dl.k8s.io, GitHub and get.helm.sh. A binary defaults to its name and architecture.
+
+    `etcd` is the release that kubeadm names. The binaries are also published as the newest patch of its minor version.
+    """
     table = rules(parse(version))
     found = {f"/release/stable-1.{table.minor}.txt": version.encode()}
 
@@ -111,10 +119,13 @@ def releases(version: str, etcd: str, architecture: str, binaries: Mapping[str, 
     for name in ("kubeadm", "kubelet", "kubectl", *servers):
         path = f"/release/{version}/bin/linux/{architecture}/{name}"
         found |= {path: content(name), f"{path}.sha256": sha256(content(name)).encode()}
-    name = f"crictl-v1.{table.minor}.0-linux-{architecture}.tar.gz"
-    publish("kubernetes-sigs/cri-tools", f"1.{table.minor}.0", name, archive("", "crictl"), f"{name}.sha256")
-    name = f"etcd-v{etcd}-linux-{architecture}"
-    publish("etcd-io/etcd", etcd, f"{name}.tar.gz", archive(f"{name}/", "etcd", "etcdctl", "etcdutl"), "SHA256SUMS")
+    crictl = crictl_release(table.minor)
+    name = f"crictl-v{crictl}-linux-{architecture}.tar.gz"
+    publish("kubernetes-sigs/cri-tools", crictl, name, archive("", "crictl"), f"{name}.sha256")
+    for release in {etcd, newest_etcd(etcd)}:
+        name = f"etcd-v{release}-linux-{architecture}"
+        data = archive(f"{name}/", "etcd", "etcdctl", "etcdutl")
+        publish("etcd-io/etcd", release, f"{name}.tar.gz", data, "SHA256SUMS")
     name = f"containerd-static-{table.containerd}-linux-{architecture}.tar.gz"
     data = archive("bin/", "containerd", "containerd-shim-runc-v2", "containerd-stress", "ctr")
     publish("containerd/containerd", table.containerd, name, data, f"{name}.sha256sum")

@@ -4,13 +4,10 @@ import ast
 import re
 from collections.abc import Iterator
 
-import pytest
+import upstream
 import yaml
 from click.testing import CliRunner
 from kfctl.main import cli
-from kubefort.kubeadm.names import BALANCER_IMAGES
-from kubefort.model import versions
-from kubefort.model.settings.named_addons import KNOWN
 
 import build
 
@@ -64,24 +61,10 @@ def test_steps_name_only_installed_files() -> None:
     assert examples - INSTALLED == set()
 
 
-@pytest.fixture
-def pins() -> set[tuple[str, str]]:
-    """The name and version of everything that Kubefort downloads in a version of its own choice."""
-    pinned = {("etcd", f"3.{minor}.{patch}") for minor, patch in versions.ETCD_PATCHES.items()}
-    for minor in range(versions.OLDEST, versions.NEWEST + 1):
-        rules = versions.rules(versions.parse(f"v1.{minor}.99"))
-        pinned |= {("containerd", rules.containerd), ("runc", rules.runc)}
-        pinned |= {("cni-plugins", rules.cni_plugins), ("helm", rules.helm)}
-    images = list(BALANCER_IMAGES.values())
-    for addon in KNOWN.values():
-        pinned.add((addon.name, addon.version))
-        images += addon.images
-    for image in images:
-        name, _, tag = image.rpartition("/")[2].partition(":")
-        pinned.add((name, tag))
-    return pinned
-
-
-def test_every_pin_says_where_it_was_confirmed(pins: set[tuple[str, str]]) -> None:
+def test_every_pin_says_where_it_was_confirmed() -> None:
+    pins: set[tuple[str, str]] = set()
+    for name, pinned in upstream.pins().items():
+        if name not in ("kubernetes", "crictl"):  # the text below the table covers these
+            pins.update((name, version) for version in pinned)
     page = (build.TOP / "docs/reference/package.md").read_text()
     assert set(re.findall(r"^\| (\S+) \| (v?\d\S+) \| \S.+ \|$", page, re.MULTILINE)) == pins

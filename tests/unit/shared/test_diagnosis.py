@@ -229,7 +229,11 @@ def test_failure_superseded_by_later_success_is_not_reported() -> None:
 @pytest.mark.parametrize(
     ("component", "mode", "command"),
     [
-        ("haproxy", "static-pod", "crictl logs --tail 50 $(crictl ps --all --latest --quiet --name haproxy)"),
+        (
+            "haproxy",
+            "static-pod",
+            "ls -t /var/log/pods/kube-system_haproxy-*/haproxy/*.log | head -n 1 | xargs -r tail -n 50",
+        ),
         ("haproxy", "docker", "docker logs --tail 50 kubefort-haproxy"),
         ("haproxy", "systemd", "journalctl -u kubefort-haproxy -n 50"),
         ("etcd", "systemd", "journalctl -u etcd -n 50"),

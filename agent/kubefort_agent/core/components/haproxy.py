@@ -1,11 +1,13 @@
 """haproxy as the load balancer of the API servers: it checks /readyz on each and passes TCP connections through."""
 
+import re
 import signal
 from pathlib import Path
 
 from kubefort.kubeadm.addresses import host_port
 from kubefort.model.hosts.spec import Balancer
 from kubefort.model.settings.cluster import Failover
+from kubefort.model.settings.defaults import HAPROXY_NAMES_DIFFER
 from kubefort.system.paths import KUBERNETES, PKI
 
 from kubefort_agent.core.components.balancer import STATUS_PORT, address, balancer, balancer_spec, servers
@@ -14,6 +16,11 @@ from kubefort_agent.core.resources.live_file import LiveFile
 
 CONFIG: Path = KUBERNETES / "haproxy/haproxy.cfg"
 _DEFAULTS = Failover()
+FRONTEND = "kubernetes-api"
+FORMER_FRONTEND = "kube-apiserver"
+"""The name of the backend too."""
+REQUIRES_DISTINCT_NAMES = (3, 3)
+"""From this version on, haproxy does not start if a frontend and a backend share a name (src/cfgparse-listen.c)."""
 
 # If a server has just stopped, a new connection is retried on the next one at once. TCP keep-alive and tcp-ut close the
 # connections to a silent host after 6 s: the kernel of a host that is only busy still acknowledges.
@@ -49,7 +56,7 @@ defaults
     timeout client 1h
     timeout server 1h
 
-frontend kube-apiserver
+frontend {frontend}
     bind {listen}
     maxconn 4000
     use_backend unready if {{ nbsrv(kube-apiserver) eq 0 }}
@@ -106,12 +113,27 @@ _RULES = """\
 
 def component(context: Context) -> Component:
     """Build the host's haproxy. Its master process keeps running across reloads."""
-    config_file = settings(balancer_spec(context), context.spec.cluster.failover)
+    config_file = settings(balancer_spec(context), context.spec.cluster.failover, _frontend_name(context))
     arguments = ("-W", "-db", "-f", str(CONFIG))  # with a master process, in the foreground
     return balancer("haproxy", context, config_file, subcommand=arguments, stop_signal="SIGUSR1")
 
 
-def settings(spec: Balancer, failover: Failover = _DEFAULTS) -> LiveFile:
+def _frontend_name(context: Context) -> str:
+    """Return the frontend's name. A host with older defaults keeps its file, unless its haproxy would reject that."""
+    spec = context.spec
+    if spec.defaults_version >= HAPROXY_NAMES_DIFFER:
+        return FRONTEND
+    if spec.cluster.component("haproxy").run_mode == "systemd":
+        version = context.facts.haproxy_version
+    else:
+        images = [artifact.ref for artifact in spec.artifacts if (artifact.kind, artifact.name) == ("image", "haproxy")]
+        version = images[0].partition("@")[0].rpartition(":")[2] if images else ""
+    match = re.match(r"(\d+)\.(\d+)", version)
+    rejects_former_name = match is not None and (int(match[1]), int(match[2])) >= REQUIRES_DISTINCT_NAMES
+    return FRONTEND if rejects_former_name else FORMER_FRONTEND
+
+
+def settings(spec: Balancer, failover: Failover = _DEFAULTS, frontend: str = FRONTEND) -> LiveFile:
     """Return haproxy.cfg. The server names appear in haproxy's statistics."""
     listen = f"{address(spec)}:{spec.port}"
     if address(spec) == "::":
@@ -122,6 +144,7 @@ def settings(spec: Balancer, failover: Failover = _DEFAULTS) -> LiveFile:
     # Its connections are closed after this many more verdicts, of which there are two a second.
     verdicts_until_reset = 2 * (failover.reset_after_seconds - failover.move_after_seconds) + 1
     text = _CONFIG.format(
+        frontend=frontend,
         listen=listen,
         ca=PKI / "ca.crt",
         servers="\n".join(f"    server {server} {host_port(server)}" for server in api_servers),

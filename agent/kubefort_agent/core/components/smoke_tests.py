@@ -8,6 +8,7 @@ from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model.hosts.spec import Artifact, NodeSpec, SmokeTestSpec
 from kubefort.model.releases.runtimes import BINARIES
 from kubefort.model.settings.cluster import arguments
+from kubefort.system.paths import PKI
 
 from kubefort_agent.core.components import component, kubelet
 from kubefort_agent.core.components.bundled_runtime import from_bundle
@@ -16,7 +17,8 @@ from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.binary import Binary
 from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.core.resources.image import Image
-from kubefort_agent.core.resources.smoke_test import SmokeTest
+from kubefort_agent.core.resources.live_file import LiveFile
+from kubefort_agent.core.resources.smoke_test import ConfigCheck, SmokeTest
 from kubefort_agent.system.facts import HostFacts
 
 ARGUMENTS = {
@@ -32,6 +34,8 @@ ARGUMENTS = {
 }
 """The arguments that make a binary print something and exit, if they are not DEFAULT_ARGUMENTS."""
 DEFAULT_ARGUMENTS = ("--version",)
+CONFIG_CHECKS = {"haproxy": ("-c", "-f"), "nginx": ("-t", "-e", "stderr", "-c")}
+"""The arguments that make a load balancer check the configuration file that follows them, and exit."""
 
 ENTRYPOINT = ""
 """As the first word of a SmokeTest's command, it stands for the image's entrypoint."""
@@ -89,6 +93,15 @@ def _flags(context: Context, name: str) -> tuple[str, ...]:
     return tuple(f"--{flag}={value}" for flag, value in component(name, context).args)
 
 
+def _config_check(context: Context, name: str) -> ConfigCheck | None:
+    """Return the check of the configuration with which a load balancer will run, or None for anything else."""
+    if name not in CONFIG_CHECKS or name not in run_modes(context.spec):
+        return None
+    (file,) = component(name, context).settings
+    assert isinstance(file, LiveFile)
+    return ConfigCheck(CONFIG_CHECKS[name], file.path, file.content, host_files=(PKI / "ca.crt",))
+
+
 def _is_installed_by_upgrade(spec: NodeSpec, artifact: Artifact) -> bool:
     """Return whether an upgrade has already installed the artifact, and owns its resource."""
     return spec.upgrade is not None and any(staged.sha256 == artifact.sha256 for staged in spec.upgrade.artifacts)
@@ -115,6 +128,7 @@ def _image_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, f
     """
     name = artifact.name
     flags = _flags(future, name)
+    config = _config_check(future, name)
     mode = run_modes(spec).get(name)
     if mode is None and name in (*BY_ENTRYPOINT, PROXY):
         mode = "static-pod"  # they run as ordinary pods, which containerd runs like static ones
@@ -127,8 +141,8 @@ def _image_test(spec: NodeSpec, smoke_test: SmokeTestSpec, artifact: Artifact, f
     if mode == "docker":
         if not is_installed:
             yield DockerImage(artifact)
-        yield SmokeTest(smoke_test.id, artifact, "docker", command, in_use=image_in_use, flags=flags)
+        yield SmokeTest(smoke_test.id, artifact, "docker", command, in_use=image_in_use, flags=flags, config=config)
     elif mode == "static-pod":
         if not is_installed:
             yield Image(artifact, staged=True)
-        yield SmokeTest(smoke_test.id, artifact, "containerd", command, in_use=image_in_use, flags=flags)
+        yield SmokeTest(smoke_test.id, artifact, "containerd", command, in_use=image_in_use, flags=flags, config=config)

@@ -49,8 +49,8 @@ class ContainerdConfig(Resource):
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         plan = await self._plan(host)
-        socket = containerd_config.locations(host.root).socket
         certs_directory = await containerd_config.certs_directory(host.root)
+        socket = containerd_config.locations(host.root).socket
         if socket != self.socket or certs_directory != self.certs_directory:
             # After an error, the agent builds all resources again, and so with the new values.
             raise Unavailable(

@@ -95,7 +95,7 @@ def _read_passwords(root: Path, needs: ContainerdRequirements) -> dict[str, str]
     return passwords
 
 
-def _load_documents(root: Path, main_path: str, edits: Edits) -> Sequence[ContainerdConfigFile]:
+def _load_documents(root: Path, main_path: str, edits: Edits, version: str) -> Sequence[ContainerdConfigFile]:
     """Load the main file and its imports. If the main file was deleted, use what Kubefort last wrote to it."""
 
     def read_text(path: str) -> bytes | None:
@@ -106,7 +106,7 @@ def _load_documents(root: Path, main_path: str, edits: Edits) -> Sequence[Contai
             raise InvalidInput(f"containerd imports {path}, which does not exist", "create it, or correct `imports`")
         return edits.records[path].written if path in edits.records else None
 
-    return containerd_config.load(root, main_path, read_text)
+    return containerd_config.load(root, main_path, read_text, version)
 
 
 def _changed_files(
@@ -130,7 +130,7 @@ def plan(root: Path, needs: ContainerdRequirements, version: str) -> ContainerdP
     """
     command = containerd_config.command(root)
     edits = Edits(root, "containerd", TOML)
-    documents = _load_documents(root, command.config, edits)
+    documents = _load_documents(root, command.config, edits, version)
     main = documents[0]
     owners = owners_config(root, documents, containerd_config.release_of(version))
     # Drop-ins are imported only with Kubefort's first edit, and only if that activates no existing file.

@@ -1,14 +1,17 @@
 """A smoke test: execute a new binary or image once, before anything depends on it."""
 
 import re
+import tempfile
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Literal, NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.text import quoted
-from kubefort.system import log
+from kubefort.system import files, log
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.resources.base import Resource
@@ -33,11 +36,26 @@ class SmokeTestVerdict(NamedTuple):
     unchecked: list[str]
 
 
+class ConfigCheck(NamedTuple):
+    """A configuration file that an image must accept.
+
+    Attributes:
+        arguments: Followed by `path`, they make the binary check the file and exit.
+        host_files: The host's files that the configuration names. They must hold no secret.
+    """
+
+    arguments: tuple[str, ...]
+    path: Path
+    content: bytes
+    host_files: tuple[Path, ...] = ()
+
+
 @dataclass(frozen=True)
 class SmokeTest(Resource):
     """Runs `command` once for each `id`. The artifact must exit with 0 and print `artifact.version`, if that is set.
 
-    The result is stored, and a failure remains as the diff. A container gets no network and no files of the host.
+    The result is stored, and a failure remains as the diff. A container gets no network, and of the host's files
+    only those that `config` names, for reading.
 
     Attributes:
         runner: What executes the artifact; "host" means that it runs directly.
@@ -45,6 +63,7 @@ class SmokeTest(Resource):
         in_use: The image that `artifact` replaces. It is known to work, so it is tried too before a failure counts.
         flags: The flags with which the component will run. It parses them before it prints its version.
         unit: For the kubelet, the text of its unit file. The flags that the host's owner adds to it are tried too.
+        config: For an image, the configuration file with which the component will run.
     """
 
     id: str
@@ -54,6 +73,7 @@ class SmokeTest(Resource):
     in_use: Artifact | None = None
     flags: tuple[str, ...] = ()
     unit: str | None = None
+    config: ConfigCheck | None = None
     check_interval_s = 60.0
 
     @property
@@ -98,7 +118,7 @@ class SmokeTest(Resource):
         write_record(host, self._name, f"{self.id}\n{verdict.failure or ''}")
 
     async def verdict(self, host: Host) -> SmokeTestVerdict:
-        """Run the artifact, first alone and then with its flags. Raises Unavailable.
+        """Run the artifact, first alone and then with its flags and configuration. Raises Unavailable.
 
         What could not be tried is no failure. The verdict lists it as unchecked, in phrases such as
         "--bind-address" or "the command in PATH".
@@ -123,7 +143,34 @@ class SmokeTest(Resource):
             unchecked.append(f"its flags: {quoted('the error', _shorten(str(error)))}")
         if owners_flags.only_parsed and not failure:
             unchecked.append(f"the values of {', '.join(owners_flags.only_parsed)}, apart from their syntax")
+        if self.config and not failure:
+            try:
+                failure = await self._try_config(host, self.config)
+            except Unavailable:
+                raise
+            except (KubefortError, OSError) as error:
+                unchecked.append(f"its configuration: {quoted('the error', _shorten(str(error)))}")
         return SmokeTestVerdict(failure, unchecked)
+
+    async def _try_config(self, host: Host, config: ConfigCheck) -> str | None:
+        """Return why a working image rejects its configuration, or None if it does not. Raises if that is unknown."""
+        check = replace(self, command=(self.command[0], *config.arguments, str(config.path)))
+        with tempfile.TemporaryDirectory(prefix="kubefort-smoke-test-") as directory:
+            copy = Path(directory, config.path.name)
+            files.write(copy, config.content, 0o644)
+            mounts = {config.path: copy} | {path: host.path(path) for path in config.host_files}
+            try:
+                await check._execute(host, mounts)
+            except CommandFailed as error:
+                timed_out = error.code is None
+                if timed_out or await self._try_once(host):
+                    raise
+                if self.in_use is not None:
+                    # This raises if the image in use fails too, which shows that the check cannot run here.
+                    await replace(check, artifact=self.in_use)._execute(host, mounts)
+                output = _shorten(error.stderr or error.stdout)
+                return f"does not accept {config.path}: {quoted('its output', output)}"
+        return None
 
     async def _try_with_flags(self, host: Host, flags: tuple[str, ...], owners_flags: own_flags.OwnFlags) -> str | None:
         """Return why a working artifact does not accept its flags, or None if it does. Raises if that stays unknown."""
@@ -181,11 +228,12 @@ class SmokeTest(Resource):
             return None
         return f"reports {_shorten(output)!r}, expected version {self.artifact.version}"
 
-    async def _execute(self, host: Host) -> str:
+    async def _execute(self, host: Host, mounts: Mapping[Path, Path] | None = None) -> str:
+        """Run the command. `mounts` maps a path in the container to the host's file that it can read there."""
         if self.runner == "containerd":
-            return await host.containerd.run_once(self._name, self.artifact.ref, self.command, TIMEOUT_S)
+            return await host.containerd.run_once(self._name, self.artifact.ref, self.command, TIMEOUT_S, mounts)
         if self.runner == "docker":
-            return await docker.run_once(self._name, self.artifact.ref, self.command, TIMEOUT_S)
+            return await docker.run_once(self._name, self.artifact.ref, self.command, TIMEOUT_S, mounts)
         output = await run(str(host.path(self.command[0])), *self.command[1:], timeout=TIMEOUT_S)
         return output.stdout + output.stderr
 

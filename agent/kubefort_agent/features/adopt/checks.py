@@ -171,7 +171,7 @@ def _settings_in(line: unit_files.Line) -> set[tuple[str, str]]:
 @_before_adoption
 async def not_in_force(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that the processes run with what their files say. Otherwise adoption would apply or discard an edit."""
-    config = containerd_config.current(host.root, "")
+    config = containerd_config.current(host.root, await host.containerd.version())
     containerd_pids = processes.masters("containerd", "", host.root)
     config_paths = [document.path for document in config.documents]
     containerd_checks = list(_check_modified_since_start(host, "containerd", containerd_pids, config_paths))

@@ -1,8 +1,8 @@
-"""Report which containerd the host uses, and warn if a containerd package is installed next to the bundle's."""
+"""Report which containerd and runc the host uses, and warn if a containerd package is installed next to the bundle's."""
 
 from kubefort import findings
 from kubefort.model.hosts.status import RuntimeStatus
-from kubefort.model.releases.runtimes import version_of
+from kubefort.model.releases.runtimes import Part, version_of
 
 from kubefort_agent.core.components.bundled_runtime import from_bundle
 from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher
@@ -11,7 +11,7 @@ from kubefort_agent.system.runtimes import installations
 
 
 class RuntimeWatcher(HostWatcher):
-    """Publishes the versions of the host's own containerd and of the bundle's. A version is "" if there is none.
+    """Publishes the versions of the host's own containerd and runc, and of the bundle's. "" stands for none.
 
     The last versions stay after a failure: they say nothing of health, and guards would skip a host without any.
     """
@@ -23,7 +23,7 @@ class RuntimeWatcher(HostWatcher):
     _host_version = ""
 
     async def check(self) -> FindingsUpdate:
-        """Check once. containerd is run only if its binary has changed."""
+        """Check once. A binary is run only if it has changed."""
         host_binary = installations.own_binary("containerd")
         current_fingerprint = fingerprint(host_binary) if host_binary else None
         if current_fingerprint != self._host_fingerprint:
@@ -32,11 +32,19 @@ class RuntimeWatcher(HostWatcher):
 
         spec = self._spec()
         installed = installations.installed(self._host.root)
-        bundled_version = ""
-        if spec is not None and "containerd" in installed.bundled & from_bundle(spec.running, installed):
-            bundled_version = version_of("containerd", spec.running.artifacts)
-        has_docker = installations.has_unit_file("docker.service", self._host.root)
-        self._report.publish(runtime=RuntimeStatus(self._host_version, bundled_version, has_docker))
+        bundled_versions: dict[Part, str] = {}
+        if spec is not None:
+            for part in installed.bundled & from_bundle(spec.running, installed):
+                bundled_versions[part] = version_of(part, spec.running.artifacts)
+        bundled_version = bundled_versions.get("containerd", "")
+        runtime = RuntimeStatus(
+            own_containerd=self._host_version,
+            bundled_containerd=bundled_version,
+            docker=installations.has_unit_file("docker.service", self._host.root),
+            own_runc=await installations.own_runc_version(),
+            bundled_runc=bundled_versions.get("runc", ""),
+        )
+        self._report.publish(runtime=runtime)
 
         has_both = bool(bundled_version and host_binary)
         if has_both and spec is not None and spec.cluster.container_runtime.source == "auto":

@@ -29,7 +29,7 @@ from kubefort_agent.core.resources import resolv_conf, sysctl
 from kubefort_agent.core.resources.containerd_merge import RUNTIMES
 from kubefort_agent.core.resources.starts import started_with
 from kubefort_agent.features.adopt import running_kubelet
-from kubefort_agent.features.preflight import executables
+from kubefort_agent.features.preflight import apparmor_signals, executables
 from kubefort_agent.system import Host, kernel, overrides, processes, systemd, unit_files
 from kubefort_agent.system.network import dns
 from kubefort_agent.system.runtimes import containerd_config
@@ -255,3 +255,4 @@ REPEATED = {
     "Fapolicyd": executables.fapolicyd,
 }
 CHECKS = {"LastingAddress": lasting_address, **REPEATED}
+REPEATED["AppArmor"] = apparmor_signals.signals  # preflight runs it as a part of the check AppArmor in runtime_parts

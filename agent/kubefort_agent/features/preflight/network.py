@@ -4,14 +4,17 @@ import ipaddress
 import os
 import shutil
 from collections.abc import Sequence
+from pathlib import Path
 
-from kubefort.kubeadm.addresses import canonical
+from kubefort.kubeadm import kubelet
+from kubefort.kubeadm.addresses import canonical, parse_address
 from kubefort.kubeadm.flags import HOST_ADDRESS, fixed_addresses
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system import file_status
 
+from kubefort_agent.core.resources import resolv_conf
 from kubefort_agent.core.resources.route_choice import Reach, pack
 from kubefort_agent.features.bgp.source_address import by_route
 from kubefort_agent.features.preflight.firewall import has_ipv6
@@ -23,7 +26,7 @@ _Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that the pod and service subnets do not overlap the host's routes (SubnetOverlap)."""
+    """Check that the pod and service subnets do not overlap the host's routes or name servers (SubnetOverlap)."""
     pod_cidrs = set(host.route_file.routes)
     for node in (spec.node, *spec.peers):
         pod_cidrs.update(node.pod_cidrs)
@@ -38,6 +41,32 @@ async def subnets(host: Host, spec: NodeSpec) -> list[Check]:
             for route, is_direct in host_routes:
                 if route.version == subnet.version and route.overlaps(subnet):
                     checks.append(_report_overlap(spec, kind, subnet, route, is_direct=is_direct))
+            checks += _check_name_servers(host, spec, kind, subnet)
+    return checks
+
+
+def _check_name_servers(host: Host, spec: NodeSpec, kind: str, subnet: _Network) -> list[Check]:
+    """Report the host's name servers in a pod or service subnet. Behind the default route, no route shows them."""
+    sources: dict[str, Path] = {}  # name server → the first file that lists it
+    for path in resolv_conf.SOURCES:
+        for server in resolv_conf.parse(host.path(path)).servers:
+            sources.setdefault(server, path)
+    is_member = spec.adopted or spec.reaches("prepared")
+    cluster_exists = is_member or bool(spec.peers)
+    checks = []
+    for server, path in sources.items():
+        address = parse_address(server)
+        if address is None or address not in subnet:
+            continue
+        # Some owners list the cluster DNS on purpose, so that the host can resolve the names of Services.
+        if cluster_exists and str(address) in kubelet.dns_servers(spec.cluster):
+            continue
+        message = f"the {kind} subnet {subnet} contains the host's name server {server}, which {path} lists"
+        if cluster_exists:
+            hint = "unless that name server runs in the cluster, give this host one outside the cluster's subnets"
+        else:
+            hint = f"choose another {kind} subnet in cluster.yaml, or the host will no longer reach that name server"
+        checks.append(Check("SubnetOverlap", "warning" if is_member else "error", message, hint))
     return checks
 
 

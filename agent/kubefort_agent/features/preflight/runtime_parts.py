@@ -8,7 +8,8 @@ from kubefort.system import file_status, files
 from kubefort.system.process import CommandFailed, run
 
 from kubefort_agent.core.components.bundled_runtime import BLOCKER_HINT, from_bundle, lacking, planned_facts
-from kubefort_agent.system import Host, facts, kernel
+from kubefort_agent.features.preflight import apparmor_signals
+from kubefort_agent.system import Host, facts
 from kubefort_agent.system.packages import install_command
 from kubefort_agent.system.runtimes import installations
 from kubefort_agent.system.runtimes.containerd_config import UNIT
@@ -23,12 +24,6 @@ _NEW_BUNDLE = "recreate the bundle with `kfctl bundle create`"
 
 TOLERATES_MISSING_PARSER = (1, 6, 18)
 """Older containerd versions start no container if AppArmor is on and apparmor_parser is missing (containerd#7547)."""
-STACKING = "kernel.apparmor_restrict_unprivileged_unconfined"
-"""If 1, as on Ubuntu 26.04, an unconfined process without CAP_MAC_OVERRIDE can only add a profile to its label (Linux,
-security/apparmor/domain.c). `runc exec` then gets PROFILE//&unconfined, which no signal rule of containerd's default
-profile matches (containerd#12886)."""
-OWN_PROFILE = "/etc/apparmor.d/cri-containerd.apparmor.d"
-"""containerd does not replace a loaded profile of this name."""
 ACCEPTS_SIGNALS_FROM_RUNC = (1, 7, 16)
 """The default profile of an older containerd denies signals from a runc that has a profile of its own (runc#4281)."""
 _LOADED_PROFILES = "/sys/kernel/security/apparmor/profiles"
@@ -110,11 +105,10 @@ async def containerd_version(host: Host, spec: NodeSpec) -> list[Check]:
 
 async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
     """Check that containerd can load its AppArmor profile, and that the profile suits the kernel."""
-    enabled = host.path("/sys/module/apparmor/parameters/enabled")
-    if not file_status.exists(enabled) or not enabled.read_text().startswith("Y"):
+    if not apparmor_signals.is_enabled(host):
         return []
-    if file_status.exists(host.path("/sbin/apparmor_parser")):
-        return _check_exec_signals(host) + await _check_confined_runc(host, spec)
+    if file_status.exists(host.path(apparmor_signals.PARSER)):
+        return await apparmor_signals.signals(host, spec) + await _check_confined_runc(host, spec)
     hint = install_command(host, "apparmor", suse="apparmor-parser")
     message = "AppArmor is enabled, but apparmor_parser is not installed"
     version = numbers(planned_facts(spec, await facts.gather(host.root)).containerd_version)
@@ -123,22 +117,6 @@ async def apparmor(host: Host, spec: NodeSpec) -> list[Check]:
     if is_bundle_known and version and version < TOLERATES_MISSING_PARSER:
         return [Check("AppArmor", "error", f"{message}; this containerd cannot start containers without it", hint)]
     return [Check("AppArmor", "warning", f"{message}; pods will run without an AppArmor profile", hint)]
-
-
-def _check_exec_signals(host: Host) -> list[Check]:
-    """Warn if AppArmor will deny signals from `kubectl exec`. That is no error, because most pods send none."""
-    stacks_profiles = files.text_or_empty(kernel.sysctl_path(STACKING, host.root)).strip() == "1"
-    if not stacks_profiles:
-        return []
-    # The owner's own profile has a rule for stacked labels.
-    if "//&" in files.text_or_empty(host.path(OWN_PROFILE)):
-        return []
-    message = (
-        f"{STACKING} is 1, so containerd's default AppArmor profile denies signals from `kubectl exec` and "
-        "exec probes (https://github.com/containerd/containerd/issues/12886)"
-    )
-    hint = f"echo {STACKING}=0 >/etc/sysctl.d/99-containerd.conf && sysctl --system   # relaxes this for all users"
-    return [Check("AppArmor", "warning", message, hint)]
 
 
 async def _check_confined_runc(host: Host, spec: NodeSpec) -> list[Check]:

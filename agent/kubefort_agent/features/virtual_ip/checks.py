@@ -258,10 +258,15 @@ def foreign_routers(spec: NodeSpec, vip: VirtualIP, observed: VipProbe) -> list[
         hint = "change the VRID of that router (keepalived: virtual_router_id)"
     else:
         taken = {router.vrid for router in observed.speakers}
+        # The Service addresses need a VRID of their own. Their default stays free, since they can be added later.
+        taken.add((spec.cluster.service_load_balancer or ServiceLoadBalancer()).vrid)
         free = [vrid for vrid in range(1, 256) if vrid not in taken]
         higher_free = [vrid for vrid in free if vrid > vip.vrid]
         suggestion = min(higher_free or free, default=1)
-        hint = f"set `vrid: {suggestion}` under `vip:` in cluster.yaml, then run `kfctl init --config=cluster.yaml`"
+        hint = (
+            f"set `address: {vip.address}` and `vrid: {suggestion}` under `vip:` in cluster.yaml, "
+            "then run `kfctl init` with the same flags and --config=cluster.yaml"
+        )
     checks = []
     for router in observed.speakers:
         if router.vrid == vip.vrid and router.address not in members:

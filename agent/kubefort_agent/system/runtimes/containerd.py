@@ -17,13 +17,13 @@ from kubefort.system.paths import CONTAINERD_RECORDS, ETCD_DATA
 from kubefort.system.process import CommandFailed, Output, run
 
 from kubefort_agent.system import processes
+from kubefort_agent.system.binary_versions import installed_version
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.runtimes.containerd_config import (
     SNAPSHOTTER,
     certs_directory,
     command,
     current,
-    installed_version,
     locations,
 )
 
@@ -293,18 +293,24 @@ class Containerd:
             await self._ctr("images", "label", name, *empty_labels, timeout=60)
         self.clear_cache()
 
-    async def run_once(self, name: str, ref: str, command: tuple[str, ...], timeout: float) -> str:
+    async def run_once(
+        self, name: str, ref: str, command: tuple[str, ...], timeout: float, mounts: Mapping[Path, Path] | None = None
+    ) -> str:
         """Run a command in a temporary container without a network, and return its output. Raises CommandFailed.
 
-        An empty first word of `command` stands for the image's entrypoint.
+        An empty first word of `command` stands for the image's entrypoint. `mounts` maps a path in the container to
+        the host's file that it can read there.
         """
         image = full_reference(ref)
+        options = [
+            f"--mount=type=bind,src={source},dst={target},options=rbind:ro" for target, source in (mounts or {}).items()
+        ]
         if not command[0]:
             entrypoint = await self._find_entrypoint(name, image, timeout)
             command = (entrypoint, *command[1:])
         await self.remove_container(name)
         try:
-            output = await self._run("run", "--rm", image, name, *command, timeout=timeout)
+            output = await self._run("run", "--rm", *options, image, name, *command, timeout=timeout)
         except CommandFailed:
             await self.remove_container(name)
             raise

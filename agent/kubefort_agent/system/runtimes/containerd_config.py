@@ -5,19 +5,18 @@ import glob
 import os
 import re
 import shlex
-import shutil
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from kubefort.errors import InvalidInput, KubefortError
-from kubefort.system.process import CommandFailed, run
+from kubefort.model.releases.runtimes import has_change
 
 from kubefort_agent.system import processes, unit_files
+from kubefort_agent.system.binary_versions import installed_version, last_known_version
 from kubefort_agent.system.config_edits import Data, Edits, Key, get, read
 from kubefort_agent.system.config_formats import TOML
-from kubefort_agent.system.fingerprint import fingerprint
 
 UNIT = "containerd.service"
 CONFIG = "/etc/containerd/config.toml"
@@ -26,6 +25,8 @@ CERTS = "/etc/containerd/certs.d"
 SOCKET = "/run/containerd/containerd.sock"
 SNAPSHOTTER = "overlayfs"
 MAX_FILES = 100
+IMPORTS_DROP_INS = ("2.3.9", "2.4.4")
+"""The first releases that load DROP_INS if the main file is missing or has no `imports`."""
 BUNDLED_UNIT = "# Written by Kubefort, which runs the containerd from its bundle on this host."
 """The unit file of the bundle's containerd starts with this."""
 
@@ -41,7 +42,6 @@ _BUNDLED_UNIT_PATH = f"/etc/systemd/system/{UNIT}"
 _EXEC_START = re.compile(r"^[ \t]*ExecStart[ \t]*=[ \t]*[-@:+!]*(.*)$", re.MULTILINE)
 _ENVIRONMENT = re.compile(r"^[ \t]*Environment(File)?[ \t]*=", re.MULTILINE)
 _LOCATION_FLAG = re.compile(r"--?(?P<name>c|config|a|address|root|state)(?:=(?P<value>.*))?")
-_COMMAND_NOT_FOUND = 127
 _LONG_FLAG_NAMES = {"c": "config", "a": "address"}
 _MOVED_IN_VERSION_3: dict[Key, Key] = {
     ("sandbox_image",): ("pinned_images", "sandbox"),
@@ -257,52 +257,15 @@ def _running_command(root: Path) -> list[str]:
     return []
 
 
-class _CachedVersion(NamedTuple):
-    fingerprint: object
-    version: str
-
-
-_version_cache: dict[str, _CachedVersion] = {}
-"""Binary → its fingerprint and version. Starting containerd is the largest part of a health check's CPU time."""
-
-
-async def installed_version(binary: str) -> str:
-    """Return the version of a containerd binary, such as "1.7.24", or "" if it is not installed.
-
-    Raises CommandFailed if the binary fails.
-    """
-    path = shutil.which(binary)
-    if path is None:
-        return ""
-    binary_fingerprint = fingerprint(Path(path))
-    if binary_fingerprint is None:  # it has just been removed
-        return ""
-    cached = _version_cache.get(path)
-    if cached is None or cached.fingerprint != binary_fingerprint:
-        cached = _CachedVersion(binary_fingerprint, await _ask_version(path))
-        _version_cache[path] = cached
-    return cached.version
-
-
-async def _ask_version(binary: str) -> str:
-    try:
-        output = await run(binary, "--version", timeout=60)
-    except CommandFailed as error:
-        if error.code == _COMMAND_NOT_FOUND:
-            return ""
-        raise  # containerd is installed; guessing its version could produce the wrong configuration
-    match = re.search(r"\bv?(\d+\.\d+\.\d+)", output.stdout)
-    return match[1] if match else ""
-
-
 def release_of(version: str) -> Release:
     """Return the release of a version. If containerd is not installed, assume the one that Kubefort would install."""
     match = re.match(r"(\d+)\.(\d+)", version)
     return (int(match[1]), int(match[2])) if match else (2, 0)
 
 
-def load(root: Path, main: str, text_of: Callable[[str], bytes | None]) -> list[ContainerdConfigFile]:
-    """Return the main file and everything that it imports, breadth first. Raises InvalidInput."""
+def load(root: Path, main: str, text_of: Callable[[str], bytes | None], version: str) -> list[ContainerdConfigFile]:
+    """Return the main file and everything that containerd `version` imports, breadth first. Raises InvalidInput."""
+    main_default = [f"{DROP_INS}/*.toml"] if has_change(version, IMPORTS_DROP_INS) else []
     documents: dict[str, ContainerdConfigFile] = {}
     pending = [main]
     while pending:
@@ -312,13 +275,13 @@ def load(root: Path, main: str, text_of: Callable[[str], bytes | None]) -> list[
         if len(documents) == MAX_FILES:
             raise InvalidInput(f"{main} imports more than {MAX_FILES} files", f"correct `imports` in {main}")
         documents[path] = ContainerdConfigFile(path, TOML.parse(text_of(path) or b"", path))
-        pending += _imports(root, documents[path])
+        pending += _imports(root, documents[path], default=main_default if path == main else [])
     return list(documents.values())
 
 
-def _imports(root: Path, document: ContainerdConfigFile) -> Iterator[str]:
-    """Yield the absolute paths of the files in a document's `imports`."""
-    patterns = document.data.get("imports")
+def _imports(root: Path, document: ContainerdConfigFile, default: list[str]) -> Iterator[str]:
+    """Yield the absolute paths of the files in a document's `imports`, or in `default` if it has no such key."""
+    patterns = document.data.get("imports", default)
     if not isinstance(patterns, list):
         return
     for pattern in patterns:
@@ -330,7 +293,7 @@ def _imports(root: Path, document: ContainerdConfigFile) -> Iterator[str]:
             yield path
 
 
-def last_valid(root: Path, main: str) -> list[ContainerdConfigFile]:
+def last_valid(root: Path, main: str, version: str) -> list[ContainerdConfigFile]:
     """Like `load`, but replace a deleted or invalid file by the text that the agent last wrote.
 
     containerd keeps running while its owner is editing a file, and the agent must still find its socket.
@@ -345,15 +308,18 @@ def last_valid(root: Path, main: str) -> list[ContainerdConfigFile]:
         return record.written if record else None
 
     try:
-        return load(root, main, text_of)
+        return load(root, main, text_of, version)
     except KubefortError, OSError:
         return [ContainerdConfigFile(main, {})]
 
 
 def locations(root: Path) -> Locations:
-    """Return where containerd keeps its data and listens. Flags override the files."""
+    """Return where containerd keeps its data and listens. Flags override the files.
+
+    Which files count can depend on containerd's version. This uses the one that `certs_directory` last asked for.
+    """
     unit_command = command(root)
-    documents = last_valid(root, unit_command.config)
+    documents = last_valid(root, unit_command.config, last_known_version(unit_command.binary))
 
     def setting(flag: str, *keys: Key, default: str) -> str:
         if flag in unit_command.flags:
@@ -374,15 +340,15 @@ def locations(root: Path) -> Locations:
 
 
 async def certs_directory(root: Path) -> str:
-    """Return the directory for hosts.toml files. containerd runs only if the answer depends on its version."""
-    before_2_0 = current(root, "1.7").certs_directory
-    since_2_0 = current(root, "2.0").certs_directory
-    if before_2_0 == since_2_0:
-        return before_2_0
-    release = release_of(await installed_version(command(root).binary))
-    return before_2_0 if release < (2, 0) else since_2_0
+    """Return the directory for hosts.toml files. containerd runs only if its version makes a difference."""
+    before_2_0 = current(root, "1.7")
+    newest = current(root, IMPORTS_DROP_INS[-1])
+    has_same_files = before_2_0.documents == newest.documents
+    if has_same_files and before_2_0.certs_directory == newest.certs_directory:
+        return newest.certs_directory
+    return current(root, await installed_version(command(root).binary)).certs_directory
 
 
 def current(root: Path, version: str) -> LoadedContainerdConfig:
     """Return the configuration on disk. See `last_valid`."""
-    return LoadedContainerdConfig(last_valid(root, command(root).config), release_of(version))
+    return LoadedContainerdConfig(last_valid(root, command(root).config, version), release_of(version))

@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,7 +19,7 @@ lazy from docker import DockerClient
 lazy from docker.errors import APIError
 lazy from docker.models.containers import Container
 lazy from docker.models.images import Image
-lazy from docker.types import LogConfig
+lazy from docker.types import LogConfig, Mount
 
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.host_paths import HostPaths
@@ -175,16 +175,26 @@ async def run(name: str, digest: str, image: str, command: tuple[str, ...], **op
     await _durably(work)
 
 
-async def run_once(name: str, image: str, command: tuple[str, ...], timeout: float) -> str:
+async def run_once(
+    name: str, image: str, command: tuple[str, ...], timeout: float, mounts: Mapping[Path, Path] | None = None
+) -> str:
     """Run a command in a temporary container without a network, and return its output.
 
+    `mounts` maps a path in the container to the host's file that it can read there.
     Raises CommandFailed if it fails or times out, and KubefortError if it cannot start.
     """
+    binds = [Mount(str(target), str(source), type="bind", read_only=True) for target, source in (mounts or {}).items()]
 
     def work(client: DockerClient) -> str:
         _remove(_container(client, name))
         container = client.containers.create(
-            image, list(command[1:]), entrypoint=[command[0]], name=name, network_mode="none", log_config=_log_config()
+            image,
+            list(command[1:]),
+            entrypoint=[command[0]],
+            name=name,
+            network_mode="none",
+            log_config=_log_config(),
+            mounts=binds,
         )
         try:
             container.start()

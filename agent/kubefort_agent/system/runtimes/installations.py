@@ -4,11 +4,13 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.errors import KubefortError
 from kubefort.model.releases.runtimes import BINARIES, CNI_PLUGINS, PARTS, Part
 from kubefort.system import file_status
 from kubefort.system.paths import STATE
 
-from kubefort_agent.system.runtimes.containerd_config import bundle_blocker, has_bundled_unit, installed_version
+from kubefort_agent.system.binary_versions import installed_version
+from kubefort_agent.system.runtimes.containerd_config import bundle_blocker, has_bundled_unit
 
 BUNDLED = Path("/opt/kubefort/bin")
 """Holds the binaries from bundles, as VERSION/NAME."""
@@ -93,6 +95,17 @@ async def own_containerd_version() -> str:
     """
     binary = own_binary("containerd")
     return await installed_version(str(binary)) if binary else ""
+
+
+async def own_runc_version() -> str:
+    """Return the version of the host's own runc, such as "1.1.15", or "" if it is unknown. It is only for advice."""
+    binary = own_binary("runc")
+    if binary is None:
+        return ""
+    try:
+        return await installed_version(str(binary), product="runc")
+    except KubefortError, OSError:
+        return ""
 
 
 def _below(root: Path, path: Path | str) -> Path:

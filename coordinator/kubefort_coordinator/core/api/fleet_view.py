@@ -7,6 +7,7 @@ from typing import Any
 import kubefort
 from kubefort.diagnosis import host_rows
 from kubefort.diagnosis.hosts import next_change
+from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
 from kubefort.model.operations.operation import OperationState
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.api import fleet_ca
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired import version_overrides
 from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.feature import installed_features
@@ -184,6 +186,7 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
         cluster=record.cluster if record else None,
         operations=tuple(operations),
         previous_version=upgrade.old if upgrade else "",
+        etcd_version=_etcd_version(coordinator, record),
         upgrading_to=open_upgrade.new if open_upgrade else "",
         rolling_back=bool(open_upgrade and open_upgrade.rollback),
         unconfirmed=coordinator.records.is_unconfirmed(),
@@ -200,6 +203,16 @@ def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]
     for feature in installed_features(coordinator):
         overview = feature.describe_cluster(coordinator, overview)
     return overview
+
+
+def _etcd_version(coordinator: Coordinator, record: ClusterRecord | None) -> str:
+    """Return the version of etcd in the cluster's bundles, or "" if etcd is external or a bundle is missing."""
+    if record is None or record.cluster.external_etcd:
+        return ""
+    try:
+        return version_overrides.etcd_version(coordinator.bundles, record.cluster.kubernetes_version, record.overrides)
+    except KubefortError:
+        return ""
 
 
 def _feature_fields(coordinator: Coordinator, hosts: Sequence[HostRecord]) -> dict[str, dict[str, Any]]:

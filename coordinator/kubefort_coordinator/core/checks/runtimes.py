@@ -69,16 +69,24 @@ def _containerd_after_upgrade(coordinator: Coordinator, version: str, host: Host
     return version_of("containerd", artifacts) or runtime.own_containerd
 
 
+def _runc_after_upgrade(coordinator: Coordinator, version: str, host: HostRecord, runtime: RuntimeStatus) -> str:
+    """Return the version of the runc that the host would use with Kubernetes `version`; "" if it is unknown."""
+    artifacts = coordinator.publisher.artifacts(version, host) if runtime.bundled_runc else ()
+    return version_of("runc", artifacts) or runtime.own_runc
+
+
 def support_warnings(coordinator: Coordinator, version: str) -> list[str]:
-    """Return a warning for each outdated containerd that hosts would use after an upgrade to `version`."""
-    hosts_by_containerd: dict[str, list[str]] = {}
+    """Return a warning for each outdated containerd or runc that hosts would use after an upgrade to `version`."""
+    hosts_by_release: dict[tuple[outdated.Product, str], list[str]] = {}
     for host in coordinator.hosts.members():
         if runtime := reported(coordinator, host.name):
             containerd = _containerd_after_upgrade(coordinator, version, host, runtime)
-            hosts_by_containerd.setdefault(containerd, []).append(host.name)
+            hosts_by_release.setdefault(("containerd", containerd), []).append(host.name)
+            runc = _runc_after_upgrade(coordinator, version, host, runtime)
+            hosts_by_release.setdefault(("runc", runc), []).append(host.name)
     warnings = []
-    for containerd, names in hosts_by_containerd.items():
-        if warning := outdated.warning("containerd", containerd):
+    for (product, release), names in hosts_by_release.items():
+        if warning := outdated.warning(product, release):
             warnings.append(f"{format_names(names)}: {warning}; {outdated.BACKPORTS}")
     return warnings
 

@@ -14,6 +14,7 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import Artifact, EtcdMembership, Upgrade
 from kubefort.model.hosts.status import Check, KubeletFiles
 from kubefort.model.operations.operation import AdoptArguments
+from kubefort.model.releases.runtimes import numbers
 from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import CONTROL_PLANE, HostKubelet
 from kubefort.model.text import format_names
@@ -279,13 +280,40 @@ class _TagMismatch(NamedTuple):
     bundled: str
 
 
-def require_same_images(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> None:
-    """Raise Refused if the bundle would change the version of a component."""
+def _mismatches(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> list[_TagMismatch]:
     bundled_tags = {artifact.name: _image_tag(artifact.ref) for artifact in artifacts if artifact.kind == "image"}
     mismatches: list[_TagMismatch] = []
     for component, running_tag in arguments.images:
         if component in bundled_tags and bundled_tags[component] != running_tag:
             mismatches.append(_TagMismatch(component, running_tag, bundled_tags[component]))
+    return mismatches
+
+
+def _is_newer_etcd_patch(mismatch: _TagMismatch) -> bool:
+    """Return whether the bundle only updates etcd's patch. Every default bundle does, because kubeadm's is older."""
+    running = numbers(mismatch.running)
+    bundled = numbers(mismatch.bundled)
+    return mismatch.component == "etcd" and running[:2] == bundled[:2] and running < bundled
+
+
+def etcd_update_warnings(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> list[str]:
+    """Return a warning if the adoption updates etcd to the bundle's newer patch."""
+    return [
+        f"etcd is updated from {mismatch.running} to {mismatch.bundled}, one member at a time; to keep it, use a "
+        f"bundle from `kfctl bundle create {arguments.cluster.kubernetes_version} --etcd {mismatch.running}`"
+        for mismatch in _mismatches(arguments, artifacts)
+        if _is_newer_etcd_patch(mismatch)
+    ]
+
+
+def warnings(arguments: AdoptArguments, coordinator: Coordinator) -> tuple[str, ...]:
+    artifacts = coordinator.bundles.artifacts(arguments.cluster.kubernetes_version)
+    return (*bootstrap.warnings(arguments, coordinator), *etcd_update_warnings(arguments, artifacts))
+
+
+def require_same_images(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> None:
+    """Raise Refused if the bundle would change the version of a component, except to a newer patch of etcd."""
+    mismatches = [mismatch for mismatch in _mismatches(arguments, artifacts) if not _is_newer_etcd_patch(mismatch)]
 
     # Another minor version of etcd cannot be accepted with --ignore-preflight-errors.
     for component, running, bundled in mismatches:
@@ -338,7 +366,7 @@ OPERATION_TYPE: OperationType[AdoptArguments] = OperationType(
     hosts=bootstrap.OPERATION_TYPE.hosts,
     needs=concurrency.BOOTSTRAP,
     admission=Admission(check=check),
-    preview=Preview(warnings=bootstrap.warnings),
+    preview=Preview(warnings=warnings),
     lifecycle=Lifecycle(on_begin=begin),
     resumption=Resumption(
         revalidate=checked_by_phases, repeated_phases=(KeepKubeletSettings.name, CheckForLosses.name)

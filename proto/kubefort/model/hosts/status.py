@@ -144,11 +144,14 @@ class RuntimeStatus(AgentReport, frozen=True):
         own_containerd: The version of the containerd that the host has of its own, or "" if it has none.
         bundled_containerd: The version of the bundle's containerd if the host uses that one, otherwise "".
         docker: Whether Docker Engine is installed.
+        own_runc, bundled_runc: The same as for containerd. Both are "" from an agent of Kubefort 0.1.0.
     """
 
     own_containerd: Short = ""
     bundled_containerd: Short = ""
     docker: bool = False
+    own_runc: Short = ""
+    bundled_runc: Short = ""
 
 
 class KubeletFiles(AgentReport, frozen=True):

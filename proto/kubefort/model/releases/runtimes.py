@@ -1,7 +1,7 @@
 """The parts of a container runtime, and the containerd versions that work with each Kubernetes version."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from kubefort.model.hosts.spec import Artifact
@@ -21,7 +21,10 @@ CNI_PLUGINS = ("bridge", "host-local", "loopback", "portmap")
 
 OLDEST_CONTAINERD: tuple[tuple[int, tuple[int, int]], ...] = (
     (OLDEST, (1, 6)),  # the kubelet uses only CRI v1 (kubernetes#110618; containerd, RELEASES.md)
-    (38, (2, 0)),  # the kubelet asks the runtime for the cgroup driver, with no fallback (enhancements#6087)
+    (
+        39,
+        (2, 0),
+    ),  # as planned, the kubelet asks the runtime for the cgroup driver, with no fallback (kubernetes#144484)
 )
 """(Kubernetes minor version, the oldest containerd that works from that version on)."""
 
@@ -30,6 +33,17 @@ def numbers(version: str) -> tuple[int, ...]:
     """Return (1, 7, 24) for a version such as v1.7.24 or 1.7.24~ds1, or () if the text is not a version."""
     match = re.match(r"v?(\d+)\.(\d+)\.(\d+)", version)
     return tuple(map(int, match.groups())) if match else ()
+
+
+def has_change(version: str, first_releases: Sequence[str]) -> bool:
+    """Return whether `version` has a change that was backported to some minor versions. An unknown version has not.
+
+    `first_releases` has the first patch with the change of each such minor version. All later minor versions have it.
+    """
+    version_numbers = numbers(version)
+    firsts = [numbers(release) for release in first_releases]
+    is_backported = any(version_numbers[:2] == first[:2] and version_numbers >= first for first in firsts)
+    return is_backported or version_numbers >= max(firsts)
 
 
 def unmet_requirement(kubernetes: Version, containerd: str) -> str | None:

@@ -111,6 +111,7 @@ class FleetSummary(Document, frozen=True):
         not_found: The names in the query that no host has.
         agent_versions: Hosts that have not reported are counted under "".
         containerd_versions: The containerd that Kubernetes uses. Hosts that have not reported are left out.
+        runc_versions: The same for runc. An agent of Kubefort 0.1.0 reports none.
         run_modes: Component → run mode → hosts.
         earliest_expiry: The first to expire of all certificates that hosts have reported.
     """
@@ -125,6 +126,7 @@ class FleetSummary(Document, frozen=True):
     earliest_expiry: CertificateExpiry | None = None
     not_found: tuple[str, ...] = ()
     containerd_versions: dict[str, int] = {}
+    runc_versions: dict[str, int] = {}
 
 
 class SnapshotOverview(Document, frozen=True):
@@ -202,6 +204,7 @@ class Overview(Document, frozen=True):
         groups: The findings about hosts in the whole fleet, with only their reason, subject, severity and hosts.
         other_hosts: The control-plane hosts and the first hosts of each group, unless they are in `hosts`.
         previous_version: The version that `kfctl upgrade rollback` would restore.
+        etcd_version: The version of etcd that the cluster's bundles provide; "" for an external etcd, or if unknown.
         upgrading_to: The target of an upgrade that has started and not finished, otherwise "".
         rolling_back: That upgrade is being rolled back.
         store: The store that currently holds the coordinator state, which can differ from the cluster settings.
@@ -247,6 +250,7 @@ class Overview(Document, frozen=True):
     removed_endpoint: str = ""
     operators_unconfirmed: bool = False
     newer_snapshot: str = ""
+    etcd_version: str = ""
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

@@ -64,7 +64,7 @@ KNOWN = {
     METRICS_SERVER: NamedAddon(
         METRICS_SERVER,
         chart=Chart(repository="https://kubernetes-sigs.github.io/metrics-server", name="metrics-server"),
-        version="3.13.1",
+        version="3.14.0",
         defaults={
             "tolerations": _CONTROL_PLANE_TOLERATIONS,
             # Its emptyDir, which holds a certificate that it generates, would stop every scheduled reboot.
@@ -74,7 +74,7 @@ KNOWN = {
     LOCAL_PATH: NamedAddon(
         LOCAL_PATH,
         chart=Chart(repository="oci://ghcr.io/rancher/local-path-provisioner/charts", name="local-path-provisioner"),
-        version="0.0.37",
+        version="0.0.39",
         defaults={
             # With SELinux, files have the categories of the pod that made them. The runtime relabels a `local` volume
             # for the next pod, but never a hostPath volume, which is the chart's default.

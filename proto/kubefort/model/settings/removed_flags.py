@@ -198,9 +198,14 @@ _FEATURE_GATES = {
         WorkloadAwarePreemption
     """,
     38: """
-        AggregatedDiscoveryRemoveBetaType CRDValidationRatcheting CustomResourceFieldSelectors DynamicResourceAllocation
-        KubeletTracing MatchLabelKeysInPodAffinity PodSchedulingReadiness SeparateTaintEvictionController
-        ServiceAccountTokenPodNodeInfo WindowsHostNetwork
+        AggregatedDiscoveryRemoveBetaType AllowOverwriteTerminationGracePeriodSeconds CRDValidationRatcheting
+        CustomResourceFieldSelectors DisableAllocatorDualWrite DynamicResourceAllocation ExecProbeTimeout
+        InPlacePodVerticalScaling JobManagedBy KubeletTracing MatchLabelKeysInPodAffinity MultiCIDRServiceAllocator
+        NFTablesProxyMode NodeSwap PodGroupPreemptionPolicy PodSchedulingReadiness PreferSameTrafficDistribution
+        RecoverVolumeExpansionFailure RecursiveReadOnlyMounts RelaxedEnvironmentVariableValidation
+        SeparateTaintEvictionController ServiceAccountTokenJTI ServiceAccountTokenNodeBinding
+        ServiceAccountTokenNodeBindingValidation ServiceAccountTokenPodNodeInfo SupplementalGroupsPolicy SystemdWatchdog
+        WinDSR WinOverlay WindowsHostNetwork
     """,
 }
 _ADMISSION_PLUGINS = {  # kubernetes#98669, #124505

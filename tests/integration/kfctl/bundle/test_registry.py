@@ -276,9 +276,9 @@ def test_bundle_for_another_architecture(public: str, tmp_path: Path) -> None:
         else:
             assert (tmp_path / each.file).read_text() == f"{each.name} arm64"
     assert {each.file: each.version for each in manifest.artifacts if each.kind in ("runtime", "cni")} == {
-        **{f"runtime/{name}": "2.3.7" for name in ("containerd", "containerd-shim-runc-v2", "ctr")},
-        "runtime/runc": "1.5.2",
-        **{f"cni/{name}": "1.9.1" for name in ("bridge", "host-local", "loopback", "portmap")},
+        **{f"runtime/{name}": "2.3.9" for name in ("containerd", "containerd-shim-runc-v2", "ctr")},
+        "runtime/runc": "1.5.4",
+        **{f"cni/{name}": "1.10.0" for name in ("bridge", "host-local", "loopback", "portmap")},
     }
 
 

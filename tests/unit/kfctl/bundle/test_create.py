@@ -15,6 +15,7 @@ from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.releases.bundle import read_manifest
 
 from tests.support.kfctl.download_site import HELM, Site, publish_release, serving_site, sha, tarball
+from tests.support.servers import mirror
 
 
 @pytest.fixture
@@ -133,14 +134,14 @@ def test_bundle_is_created_verified_and_not_downloaded_twice(release: Site, tmp_
     first = create(release, directory)
     assert first.exit_code == 0, first.output
     manifest = verify(directory)
-    assert (manifest.kubernetes_version, manifest.etcd_version) == ("v1.36.2", "3.6.13")
+    assert (manifest.kubernetes_version, manifest.etcd_version) == ("v1.36.2", "3.6.18")
     names = {(each.kind, each.name): each.ref for each in manifest.artifacts}
     servers = ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "etcd", "etcdutl")
     binaries = {
         ("binary", name): "" for name in ("kubeadm", "kubelet", "kubectl", "crictl", "etcdctl", "helm", *servers)
     }
     assert names == binaries | {
-        ("image", "etcd"): "registry.k8s.io/etcd:3.6.13-0",
+        ("image", "etcd"): "registry.k8s.io/etcd:3.6.18-0",
         ("image", "coredns"): "registry.k8s.io/coredns/coredns:v1.13.1",
     }
     assert (directory / "bin" / "etcdctl").read_bytes() == b"an etcdctl"
@@ -197,16 +198,35 @@ def test_unknown_version_reports_http_404(site: Site, tmp_path: Path) -> None:
     assert "kubeadm.sha256: HTTP 404" in result.stderr
 
 
-def test_etcd_can_be_chosen(release: Site, tmp_path: Path) -> None:
-    for path in [each for each in release.files if each.startswith("/etcd-io/")]:
-        content = release.files[path]
-        release.files[path.replace("3.6.13", "3.6.16")] = (
-            content.replace(b"3.6.13", b"3.6.16") if "SUMS" in path else content
-        )
-    release.image("etcd", "3.6.16-0", b"newer")
-    assert create(release, tmp_path, "--etcd=latest").exit_code != 0
-    result = create(release, tmp_path, "--etcd=3.6.16")
+@pytest.mark.parametrize(
+    ("kubeadms_tag", "flags", "tag"),
+    [
+        ("3.6.8-0", (), "3.6.18-0"),
+        ("3.5.15-1", (), "3.5.37-0"),
+        ("3.7.0-0", (), "3.7.5-0"),
+        ("3.6.18-1", (), "3.6.18-1"),
+        ("3.6.100-0", (), "3.6.100-0"),
+        ("3.99.1-0", (), "3.99.1-0"),
+        ("3.6.13-0", ("--etcd=3.6.8",), "3.6.8-0"),
+    ],
+)
+def test_etcd_is_the_newest_known_patch_unless_it_is_chosen(
+    release: Site, tmp_path: Path, kubeadms_tag: str, flags: tuple[str, ...], tag: str
+) -> None:
+    version = tag.partition("-")[0]
+    release.publish(
+        "/release/v1.36.2/bin/linux/amd64/kubeadm", mirror.kubeadm([f"registry.k8s.io/etcd:{kubeadms_tag}"])
+    )
+    for path, content in mirror.releases("v1.36.2", version, "amd64", {}).items():
+        if path.startswith("/etcd-io/"):
+            release.files[path] = content
+    release.image("etcd", tag, b"an etcd")
+    result = create(release, tmp_path, *flags)
     assert result.exit_code == 0, result.output
     manifest = verify(tmp_path)
     images = [each.ref for each in manifest.artifacts if (each.kind, each.name) == ("image", "etcd")]
-    assert (manifest.etcd_version, images) == ("3.6.16", ["registry.k8s.io/etcd:3.6.16-0"])
+    assert (manifest.etcd_version, images) == (version, [f"registry.k8s.io/etcd:{tag}"])
+
+
+def test_etcd_must_be_a_version(release: Site, tmp_path: Path) -> None:
+    assert create(release, tmp_path, "--etcd=latest").exit_code != 0

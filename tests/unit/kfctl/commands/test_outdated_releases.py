@@ -1,4 +1,4 @@
-"""The warnings about a Kubernetes or containerd that is out of support or has a known fault."""
+"""The warnings about a Kubernetes, etcd, containerd or runc that is out of support or has a known fault."""
 
 import json
 
@@ -7,7 +7,7 @@ from kubefort.model.hosts.status import RuntimeStatus
 from kubefort.model.releases import outdated
 from kubefort.model.releases.outdated import Product
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.versions import DEFAULT, PATCHES, parse, pinned, rules
+from kubefort.model.versions import DEFAULT, ETCD_PATCHES, PATCHES, parse, pinned, rules
 from msgspec.structs import replace
 
 from tests.support.kfctl.cli import Kfctl
@@ -31,7 +31,16 @@ def date(monkeypatch: pytest.MonkeyPatch) -> None:
         ("Kubernetes", "v1.99.0", "2099-01-01", False),
         ("containerd", "1.7.24~ds1", "2026-09-30", False),
         ("containerd", "1.7.24~ds1", "2026-10-01", True),
-        ("containerd", "2.3.6", "2026-12-28", True),
+        ("containerd", "2.0.14", "2026-12-28", True),
+        ("containerd", "2.3.8", "2026-12-28", True),
+        ("containerd", "2.4.3", "2026-12-28", True),
+        ("runc", "1.1.15+ds1", "2026-12-28", True),
+        ("runc", "1.5.3", "2026-12-28", True),
+        ("runc", "1.6.1", "2026-12-28", False),
+        ("etcd", "3.4.45", "2026-12-28", True),
+        ("etcd", "3.6.8", "2026-12-28", True),
+        ("etcd", "3.6.9", "2026-12-28", False),
+        ("etcd", "3.7.3", "2026-12-28", True),
         ("containerd", "2.3.10", "2026-12-28", False),
         ("containerd", "", "2026-12-28", False),
     ],
@@ -45,27 +54,42 @@ def test_the_defaults_are_not_outdated_and_every_minor_version_has_a_date() -> N
     version = pinned(DEFAULT)
     assert outdated.warning("Kubernetes", version) is None
     assert outdated.warning("containerd", rules(parse(version)).containerd) is None
+    for minor in PATCHES:
+        assert outdated.warning("runc", rules(parse(f"v1.{minor}.0")).runc) is None
+    for minor, patch in ETCD_PATCHES.items():
+        assert outdated.warning("etcd", f"3.{minor}.{patch}") is None
     assert [*outdated.END_OF_LIFE["Kubernetes"]] == [f"1.{minor}" for minor in PATCHES]
 
 
 def test_doctor_and_plan_warn_but_status_does_not(kfctl: Kfctl, fake: FakeCoordinator) -> None:
     assert HOST.status is not None
-    runtimes = (RuntimeStatus("1.6.20"), RuntimeStatus("1.7.24", "2.3.7"))
+    runtimes = (RuntimeStatus("1.6.20"), RuntimeStatus("1.7.24", "2.3.9", own_runc="1.1.5", bundled_runc="1.5.2"))
     hosts = tuple(
         replace(HOST, name=f"h{n}", kubernetes_version="v1.36.2", status=replace(HOST.status, runtime=each))
         for n, each in enumerate(runtimes)
     )
-    fake.overview = replace(FINE, cluster=Cluster("v1.36.2"), hosts=hosts)
+    fake.overview = replace(FINE, cluster=Cluster("v1.36.2"), hosts=hosts, etcd_version="3.6.8")
     doctor, status = kfctl("doctor", "-o", "json"), kfctl("status", "-o", "json")
     found = [(each["reason"], each["subject"]) for each in json.loads(doctor.stdout) if "Outdated" in each["reason"]]
-    assert found == [("KubernetesOutdated", "v1.36.2"), ("ContainerdOutdated", "1.6.20")]
+    assert found == [
+        ("KubernetesOutdated", "v1.36.2"),
+        ("EtcdOutdated", "3.6.8"),
+        ("ContainerdOutdated", "1.6.20"),
+        ("RuncOutdated", "1.5.2"),
+    ]
     assert (doctor.exit_code, status.exit_code, "Outdated" in status.stdout) == (0, 0, False)
-    assert len(json.loads(kfctl("upgrade", "plan", "-o", "json").stdout)["warnings"]) == 2
+    assert len(json.loads(kfctl("upgrade", "plan", "-o", "json").stdout)["warnings"]) == 4
 
 
 @pytest.mark.parametrize(
     ("words", "warnings"),
-    [("v1.36.7", 0), ("v1.38.0", 1), ("v1.36.2 --helm=3.21.4", 1), ("v1.34.3 --helm=4.2.0 --containerd=2.1.4", 2)],
+    [
+        ("v1.36.7", 0),
+        ("v1.36.7 --runc=1.5.2 --etcd=3.6.8", 2),
+        ("v1.38.0", 1),
+        ("v1.36.2 --helm=3.21.4", 1),
+        ("v1.34.3 --helm=4.2.0 --containerd=2.1.4", 2),
+    ],
 )
 def test_bundle_create_warns(kfctl: Kfctl, words: str, warnings: int) -> None:
     result = kfctl("bundle", "create", *words.split(), "--dry-run")

@@ -64,7 +64,7 @@ async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatc
     def reasons(found: list[dict[str, str]]) -> set[tuple[str, str]]:
         """Leave out what depends on the load of this machine, or on the date in another process."""
         late = ("HealthCheckPending", "AgentNotResponding", "HealthUnknown")
-        dated = ("KubernetesOutdated", "ContainerdOutdated")
+        dated = ("KubernetesOutdated", "EtcdOutdated", "ContainerdOutdated", "RuncOutdated")
         return {(each["reason"], each["severity"]) for each in found if each["reason"] not in (*late, *dated)}
 
     errors = ("OperationFailed", "VipNotResponding", "VipNotHeld")

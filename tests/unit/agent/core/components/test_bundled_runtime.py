@@ -31,7 +31,7 @@ from kubefort_agent.core.resources.sysctl import Sysctl
 from kubefort_agent.core.resources.undo import RemoveImage
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health.runtime_versions import RuntimeWatcher
-from kubefort_agent.features.preflight import runtime_parts
+from kubefort_agent.features.preflight import apparmor_signals, runtime_parts
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.host import CoordinatorSource
@@ -404,7 +404,7 @@ async def test_a_kernel_that_stacks_profiles_is_reported(
     place("/sys/module/apparmor/parameters/enabled", f"{enabled}\n")
     place("/sbin/apparmor_parser", "")
     place("/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined", f"{restricted}\n")
-    place(runtime_parts.OWN_PROFILE, f"signal peer=cri-containerd.apparmor.d{peer},")
+    place(apparmor_signals.OWN_PROFILE, f"signal peer=cri-containerd.apparmor.d{peer},")
     assert await failed(host, spec()) == [("AppArmor", "warning")] * warned
 
 

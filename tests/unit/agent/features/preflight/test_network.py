@@ -4,6 +4,7 @@ from pathlib import Path
 import msgspec
 import pytest
 from kubefort.model.hosts.spec import Node, NodeSpec
+from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.network.vip import ObservedRouter, VipProbe
 from kubefort.model.settings.cluster import Cluster, ComponentSettings, VirtualIP
 from kubefort_agent.features.preflight import firewall, network
@@ -53,6 +54,29 @@ async def test_ipv6_subnet_that_overlaps_a_route_is_reported(host: Host, place: 
     (check,) = await network.subnets(host, DUAL)
     assert all(fact in check.message for fact in ("pod subnet fd00:1::/56", "fd00:1::/64"))
     assert "ip -6 route" in check.hint
+
+
+@pytest.mark.parametrize("path", ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"])
+@pytest.mark.parametrize(
+    ("server", "subnet"),
+    [("10.244.0.53", "10.244.0.0/16"), ("10.96.0.10", "10.96.0.0/12"), ("fd00:2::53", "fd00:2::/112")],
+)
+async def test_name_server_in_a_subnet_is_reported(
+    host: Host, place: Place, path: str, server: str, subnet: str
+) -> None:
+    place("/proc/net/route", ROUTES + "eth0 00000000 010200C0 0003 0 0 0 00000000 0 0 0\n")
+    place(path, f"nameserver 192.0.2.53\nnameserver fe80::1%eth0\nnameserver {server}\n")
+    (check,) = await network.subnets(host, DUAL)
+    assert (check.name, check.severity) == ("SubnetOverlap", "error")
+    assert all(fact in check.message for fact in (server, subnet, path))
+
+
+async def test_name_servers_stop_no_upgrade_and_the_cluster_dns_is_allowed_later(host: Host, place: Place) -> None:
+    place("/etc/resolv.conf", "nameserver 10.96.0.10\nnameserver 10.244.0.53\n")
+    joining = msgspec.structs.replace(WORKER, peers=(MEMBER,))
+    assert [check.severity for check in await network.subnets(host, joining)] == ["error"]
+    member = msgspec.structs.replace(WORKER, stage="node")
+    assert [check.severity for check in await network.subnets(host, member)] == ["warning"]
 
 
 async def test_parts_of_a_default_route_are_no_networks(host: Host, place: Place) -> None:
@@ -204,6 +228,14 @@ def test_a_lower_vrid_is_suggested_only_if_it_is_free() -> None:
     observed = VipProbe(speakers=(router("192.0.2.8", 255), router("192.0.2.9", 1)), in_use="")
     (foreign,) = checks.foreign_routers(MASTER, msgspec.structs.replace(VIP, vrid=255), observed)
     assert "`vrid: 2`" in foreign.hint
+
+
+@pytest.mark.parametrize(("service_vrid", "suggested"), [(None, 53), (52, 53), (53, 52)])
+def test_the_suggested_vrid_is_not_that_of_the_service_addresses(service_vrid: int | None, suggested: int) -> None:
+    addresses = ServiceLoadBalancer(("192.0.2.200-192.0.2.210",), vrid=service_vrid) if service_vrid else None
+    spec = msgspec.structs.replace(MASTER, cluster=Cluster("v1.36.2", vip=VIP, service_load_balancer=addresses))
+    (foreign,) = checks.foreign_routers(spec, VIP, VipProbe(speakers=(router("192.0.2.8", 51),), in_use=""))
+    assert f"`vrid: {suggested}`" in foreign.hint
 
 
 def test_foreign_routers_with_same_vrid_are_reported_with_a_free_vrid() -> None:

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 from kubefort.system.process import Output
+from kubefort_agent.system.binary_versions import installed_version
 from kubefort_agent.system.runtimes.containerd import BLOBS, DURABLE, PINNED, Containerd
-from kubefort_agent.system.runtimes.containerd_config import installed_version
 
 from tests.support.agent.binaries import CTR, FakeBinaries
 

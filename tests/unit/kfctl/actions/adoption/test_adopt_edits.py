@@ -23,7 +23,7 @@ from kubefort.kubeadm.certificates import certificate
 from kubefort.model.hosts.spec import Artifact, Node
 from kubefort.model.operations.operation import AdoptArguments
 from kubefort.model.settings.cluster import Cluster, Volume
-from kubefort_coordinator.features.adopt.operation import require_same_images
+from kubefort_coordinator.features.adopt.operation import etcd_update_warnings, require_same_images
 
 from tests.support.kfctl.kubeadm import found
 
@@ -169,11 +169,19 @@ def test_fields_are_kept() -> None:
 
 @pytest.mark.parametrize(
     ("tag", "ignored", "accepted"),
-    [("3.5.21-0", (), True), ("3.5.9-0", (), False), ("3.5.9-0", ("Images",), True), ("3.6.4-0", ("all",), False)],
+    [
+        ("3.5.21-0", (), True),
+        ("3.5.9-0", (), True),
+        ("3.5.30-0", (), False),
+        ("3.5.30-0", ("Images",), True),
+        ("3.4.9-0", ("all",), False),
+        ("3.6.4-0", ("all",), False),
+    ],
 )
-def test_bundle_does_not_change_etcd_unasked(tag: str, ignored: tuple[str, ...], accepted: bool) -> None:
+def test_unasked_a_bundle_only_updates_the_patch_of_etcd(tag: str, ignored: tuple[str, ...], accepted: bool) -> None:
     arguments = AdoptArguments(Cluster("v1.33.4"), "cp1", ignored_checks=ignored, images=(("etcd", tag),))
     bundled = [Artifact("image", "etcd", "0" * 64, 1, "registry.k8s.io/etcd:3.5.21-0")]
+    assert bool(etcd_update_warnings(arguments, bundled)) == (tag == "3.5.9-0")
     if accepted:
         require_same_images(arguments, bundled)
     else:

@@ -183,7 +183,7 @@ async def test_the_reported_gate_and_etcd_flag_need_no_binary(running: Running) 
     assert unknown(case("removed-gate"), "v1.34.3") == []
 
 
-@pytest.mark.parametrize(("old", "needed", "new"), [("3.5.16", "3.5.35", "3.6.5"), ("3.6.8", "3.6.16", "3.7.0")])
+@pytest.mark.parametrize(("old", "needed", "new"), [("3.5.16", "3.5.37", "3.6.5"), ("3.6.8", "3.6.18", "3.7.0")])
 async def test_upgrade_takes_the_etcd_step_from_the_bundle_that_its_refusal_asks_for(
     running: Running, old: str, needed: str, new: str
 ) -> None:
