@@ -13,6 +13,7 @@ from kubefort.model.settings.cluster import ComponentSettings, RunMode
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.file import File
+from kubefort_agent.core.resources.live_file import LiveFile
 from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.desired import resources
@@ -42,7 +43,7 @@ def specs() -> Iterator[tuple[str, NodeSpec]]:
 def content(resource: Resource) -> object:
     """Return what restarts a process or rewrites a file if it changes, or None for another kind of resource."""
     match resource:
-        case File():
+        case File() | LiveFile():
             return resource.content
         case StaticPod():
             return resource.manifest

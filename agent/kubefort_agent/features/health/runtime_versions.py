@@ -1,4 +1,4 @@
-"""Report which containerd and runc the host uses, and warn if a containerd package is installed next to the bundle's."""
+"""Report which containerd and runc the host uses, and warn of a containerd package next to the bundle's."""
 
 from kubefort import findings
 from kubefort.model.hosts.status import RuntimeStatus

@@ -70,7 +70,7 @@ async def signals(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def _may_keep_older_profile(host: Host) -> bool:
-    """Return whether the loaded profile can be from a containerd without the rule. The kernel does not show its text."""
+    """Return whether the loaded profile can be from a containerd without the rule. Its text cannot be read."""
     directory = next(host.path(LOADED).glob(f"{PROFILE}.[0-9]*"), None)
     # A profile that had the rule still has it after the next upgrade of containerd.
     if directory is None or host.check_cache.get(_GOOD_PROFILE) == directory.name:

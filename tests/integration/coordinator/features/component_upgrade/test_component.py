@@ -158,8 +158,8 @@ async def test_member_that_fails_on_the_next_minor_can_roll_back(running: Runnin
 
 async def test_multi_minor_upgrade_is_refused_if_a_later_version_cannot_use_containerd(running: Running) -> None:
     await cluster(running)
-    coordinator, last = running.world.coordinator, "v1.38.0"
-    for version in (NEW, "v1.37.0", last):
+    coordinator, last = running.world.coordinator, "v1.39.0"
+    for version in (NEW, "v1.37.0", "v1.38.0", last):
         coordinator.bundles.add(bundle(running.world.directory / version, version, containerd="2.1.4"))
     await report_runtimes(running, ALL_HOSTS[:-1])
     with pytest.raises(Refused, match=f"{last}: {ALL_HOSTS[-1]} .*1.7.24"):
@@ -172,13 +172,13 @@ async def test_multi_minor_upgrade_is_refused_if_a_later_version_cannot_use_cont
         multi_minor.plan(options(version=last), coordinator)
 
 
-async def test_the_plan_refuses_1_38_on_containerd_1(running: Running) -> None:
+async def test_the_plan_refuses_1_39_on_containerd_1(running: Running) -> None:
     await cluster(running)
-    coordinator, wanted = running.world.coordinator, options(version="v1.38.0")
-    for version in ("v1.37.0", wanted.version):
+    coordinator, wanted = running.world.coordinator, options(version="v1.39.0")
+    for version in ("v1.38.0", wanted.version):
         coordinator.bundles.add(bundle(running.world.directory / version, version, containerd="2.1.4"))
     await report_runtimes(running, ALL_HOSTS[:-1])
-    settings = replace(coordinator.records.require_cluster().cluster, kubernetes_version="v1.37.0")
+    settings = replace(coordinator.records.require_cluster().cluster, kubernetes_version="v1.38.0")
     coordinator.publisher.update_cluster(cluster=settings)
     with pytest.raises(grpc.aio.AioRpcError, match=f"{ALL_HOSTS[-1]} .*1.7.24"):
         await running.start("upgrade", wanted, dry_run=True)

@@ -31,7 +31,7 @@ from kubefort_agent.core.resources.sysctl import Sysctl
 from kubefort_agent.core.resources.undo import RemoveImage
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.features.health.runtime_versions import RuntimeWatcher
-from kubefort_agent.features.preflight import apparmor_signals, runtime_parts
+from kubefort_agent.features.preflight import apparmor_signals, in_force, runtime_parts
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.host import CoordinatorSource
@@ -155,10 +155,13 @@ async def test_packages_installed_later_are_reported_and_survive_a_reset(
     assert await life.cycle(spec())
     watch = RuntimeWatcher(Scope(host, life.report, lambda: life.specs.spec))
     await watch.check_and_report()
-    assert (life.report.status().runtime, life.report.status().warnings) == (RuntimeStatus("", "1.7.24"), ())
+    assert (life.report.status().runtime, life.report.status().warnings) == (
+        RuntimeStatus("", "1.7.24", bundled_runc="1.7.24"),
+        (),
+    )
     install_packages()
     await watch.check_and_report()
-    assert life.report.status().runtime == RuntimeStatus("1.6.20", "1.7.24")
+    assert life.report.status().runtime == RuntimeStatus("1.6.20", "1.7.24", bundled_runc="1.7.24")
     assert [each.name for each in life.report.status().warnings] == ["UnusedContainerd"]
     host.path("/usr/local/bin/containerd").unlink()
     life.start()
@@ -275,9 +278,10 @@ async def failed(host: Host, wanted: NodeSpec) -> list[tuple[str, str]]:
         ("1.6.20", spec(version="v1.29.4"), []),
         ("2.1.4", spec(version="v1.29.4"), []),
         ("1.7.24", spec(version="v1.37.0"), []),
-        ("1.7.24", spec(version="v1.38.0", containerd="2.1.4"), ["ContainerdVersion"]),
-        ("1.7.24", spec(version="v1.38.0", containerd="2.1.4", source="bundle"), []),
-        ("", spec(version="v1.38.0"), ["ContainerdVersion"]),
+        ("1.7.24", spec(version="v1.38.0", containerd="2.1.4"), []),
+        ("1.7.24", spec(version="v1.39.0", containerd="2.1.4"), ["ContainerdVersion"]),
+        ("1.7.24", spec(version="v1.39.0", containerd="2.1.4", source="bundle"), []),
+        ("", spec(version="v1.39.0"), ["ContainerdVersion"]),
     ],
 )
 async def test_preflight(host: Host, install_packages: Any, own: str, wanted: NodeSpec, errors: list[str]) -> None:
@@ -289,8 +293,8 @@ async def test_preflight(host: Host, install_packages: Any, own: str, wanted: No
 
 async def test_preflight_of_an_upgrade_checks_the_target_bundle(life: Life, host: Host) -> None:
     assert await life.cycle(spec(version="v1.37.0"))
-    assert await failed(host, spec(version="v1.38.0", containerd="2.1.4")) == []
-    assert await failed(host, spec(version="v1.38.0")) == [("ContainerdVersion", "error")]
+    assert await failed(host, spec(version="v1.39.0", containerd="2.1.4")) == []
+    assert await failed(host, spec(version="v1.39.0")) == [("ContainerdVersion", "error")]
     assert await failed(host, spec(containerd="")) == [("ContainerRuntime", "error"), ("CNI", "error")]
 
 
@@ -406,6 +410,62 @@ async def test_a_kernel_that_stacks_profiles_is_reported(
     place("/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined", f"{restricted}\n")
     place(apparmor_signals.OWN_PROFILE, f"signal peer=cri-containerd.apparmor.d{peer},")
     assert await failed(host, spec()) == [("AppArmor", "warning")] * warned
+
+
+@pytest.fixture
+def _stacking(place: Place) -> None:
+    place("/sys/module/apparmor/parameters/enabled", "Y\n")
+    place("/sbin/apparmor_parser", "")
+    place("/proc/sys/kernel/apparmor_restrict_unprivileged_unconfined", "1\n")
+
+
+@pytest.mark.usefixtures("_stacking")
+@pytest.mark.parametrize(
+    ("lacking", "having"), [("2.0.14", "2.0.15"), ("2.3.7", "2.3.8"), ("2.4.2", "2.4.3"), ("2.2.10", "2.5.0")]
+)
+async def test_stacked_profiles_are_reported_only_if_containerd_lacks_the_rule(
+    host: Host, lacking: str, having: str
+) -> None:
+    (check,) = await runtime_parts.apparmor(host, spec(containerd=lacking))
+    assert lacking in check.message
+    assert await runtime_parts.apparmor(host, spec(containerd=having)) == []
+
+
+@pytest.mark.usefixtures("_stacking")
+async def test_a_profile_from_before_the_upgrade_of_containerd_needs_a_reboot(
+    host: Host, binaries: FakeBinaries
+) -> None:
+    def install(version: str) -> None:
+        binaries.add("containerd", f"print('containerd v{version} abc')")
+
+    async def hints(version: str) -> list[str]:
+        checks = await in_force.REPEATED["AppArmor"](host, spec(source="bundle", containerd=version))
+        return [check.hint for check in checks]
+
+    profile = host.path(f"{apparmor_signals.LOADED}/cri-containerd.apparmor.d.7")
+    profile.mkdir(parents=True)
+    os.utime(profile, (1, 1))
+    for installed in ("2.3.7", "2.3.9"):  # before the upgrade, and after it
+        install(installed)
+        (hint,) = await hints("2.3.9")
+        assert f"kfctl node reboot {SPEC.node.name}" in hint
+    os.utime(profile)  # loaded again after a reboot
+    assert await hints("2.3.9") == []
+    os.utime(profile, (1, 1))
+    install("2.3.10")
+    assert await hints("2.3.10") == []
+
+
+@pytest.mark.parametrize(
+    ("script", "version"),
+    [("print('runc version 1.1.15+ds1')", "1.1.15"), ("print('crun version 1.14.1')", ""), ("raise SystemExit(1)", "")],
+)
+async def test_the_hosts_own_runc_is_reported(
+    host: Host, life: Life, binaries: FakeBinaries, script: str, version: str
+) -> None:
+    binaries.add("runc", script)
+    await RuntimeWatcher(Scope(host, life.report, lambda: None)).check_and_report()
+    assert life.report.status().runtime == RuntimeStatus(own_runc=version)
 
 
 @pytest.mark.parametrize(

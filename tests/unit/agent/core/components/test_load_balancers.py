@@ -1,12 +1,14 @@
 """The resources of a host whose spec has a load balancer."""
 
+import re
 from typing import Any
 
 import msgspec
 import pytest
 from kubefort.errors import InvalidInput
-from kubefort.model.hosts.spec import Artifact, Balancer, BalancerKind, Node, NodeSpec
+from kubefort.model.hosts.spec import Artifact, Balancer, BalancerKind, Node, NodeSpec, SmokeTestSpec
 from kubefort.model.settings.cluster import ComponentSettings, Failover, LoadBalancer, RunMode
+from kubefort.model.settings.defaults import CURRENT, FIRST
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.kubelet import api_server
@@ -15,6 +17,7 @@ from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.container import DockerContainer
 from kubefort_agent.core.resources.live_file import LiveFile
 from kubefort_agent.core.resources.required_binary import RequiredBinary
+from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.core.runmodes import run
@@ -144,3 +147,37 @@ def test_failover_settings_reach_the_checks_without_a_restart() -> None:
 @pytest.mark.parametrize(("stage", "asked"), [("etcd", False), ("control-plane", True), ("node", True)])
 def test_balancer_is_probed_from_the_stage_at_which_it_runs(stage: Any, asked: bool) -> None:
     assert ("haproxy" in [probe.component for probe in probes(spec(stage=stage))]) == asked
+
+
+@pytest.mark.parametrize(
+    ("defaults_version", "mode", "version", "is_distinct"),
+    [
+        (CURRENT, "static-pod", "3.2", True),
+        (FIRST, "static-pod", "3.2-alpine", False),
+        (FIRST, "static-pod", "3.4-alpine", True),
+        (FIRST, "docker", "3.3.1", True),
+        (FIRST, "systemd", "3.0.11", False),
+        (FIRST, "systemd", "3.4.1", True),
+    ],
+)
+def test_haproxy_sections_share_a_name_only_on_older_hosts_whose_haproxy_accepts_that(
+    *, defaults_version: int, mode: RunMode, version: str, is_distinct: bool
+) -> None:
+    image = Artifact("image", "haproxy", "1" * 64, 1, f"registry.example:5000/haproxy:{version}")
+    wanted = msgspec.structs.replace(spec("haproxy", mode), defaults_version=defaults_version, artifacts=(image,))
+    facts = HostFacts(haproxy_version=version if mode == "systemd" else "3.4.1")
+    (file,) = component("haproxy", Context(wanted, facts)).settings
+    assert isinstance(file, LiveFile)
+    names = re.findall(r"^(?:frontend|backend) (\S+)", file.content.decode(), re.MULTILINE)
+    assert (len(set(names)) == len(names)) == is_distinct
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_smoke_test_gets_the_configuration_that_the_new_image_will_run(kind: BalancerKind) -> None:
+    image = Artifact("image", kind, "9" * 64, 1, f"docker.io/library/{kind}:3.4")
+    wanted = msgspec.structs.replace(spec(kind), smoke_test=SmokeTestSpec("1", (image,)))
+    (test,) = [resource for resource in resources(wanted, FACTS) if isinstance(resource, SmokeTest)]
+    (file,) = component(kind, Context(msgspec.structs.replace(wanted, artifacts=(image,)), FACTS)).settings
+    assert isinstance(file, LiveFile)
+    assert test.config is not None
+    assert (test.config.path, test.config.content) == (file.path, file.content)

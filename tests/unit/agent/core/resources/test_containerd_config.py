@@ -14,7 +14,7 @@ from kubefort_agent.core.resources.containerd_config import ContainerdConfig, Cr
 from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements, MirrorLogin
 from kubefort_agent.features.preflight.containerd import other_networks
 from kubefort_agent.system import Host, facts
-from kubefort_agent.system.runtimes.containerd_config import CONFIG, CRI, UNIT, locations
+from kubefort_agent.system.runtimes.containerd_config import CONFIG, CRI, IMAGES, UNIT, locations
 
 from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.specs import make_spec
@@ -248,3 +248,33 @@ async def test_access_to_a_mirrors_password_is_taken_away_again(host: Host, plac
     assert file.stat().st_mode & 0o777 == 0o600
     await undo(host)
     assert (file.read_text(), file.stat().st_mode & 0o777) == (OWN, 0o640)
+
+
+@pytest.mark.parametrize(
+    ("version", "main", "is_loaded"),
+    [
+        ("2.3.9", "version = 3\n", True),
+        ("2.3.9", None, True),
+        ("2.4.4", "version = 3\n", True),
+        ("2.5.0", "version = 3\n", True),
+        ("2.3.9", "version = 3\nimports = []\n", False),
+        ("2.3.8", "version = 3\n", False),
+        ("2.4.3", "version = 3\n", False),
+    ],
+)
+async def test_drop_ins_count_if_containerd_loads_them_by_default(
+    host: Host, place: Place, binaries: FakeBinaries, *, version: str, main: str | None, is_loaded: bool
+) -> None:
+    binaries.add("containerd", f"print('containerd github.com/containerd/containerd v{version} abc')")
+    if main is not None:
+        place(CONFIG, main)
+    drop_in = place(
+        "/etc/containerd/conf.d/mine.toml",
+        'version = 3\n[grpc]\naddress = "/run/mine.sock"\n'
+        f'[plugins."{IMAGES}"]\npinned_images.sandbox = "old"\nregistry.config_path = "/etc/mine"\n',
+    )
+    found = await facts.gather(host.root)
+    assert (found.containerd_socket == "/run/mine.sock", found.containerd_certs_dir == "/etc/mine") == (is_loaded,) * 2
+    await converge(host, ContainerdConfig(RESOURCE.needs, found.containerd_socket, found.containerd_certs_dir))
+    sandbox = tomllib.loads(drop_in.read_text())["plugins"][IMAGES]["pinned_images"]["sandbox"]
+    assert sandbox == ("example.org/pause:1" if is_loaded else "old")

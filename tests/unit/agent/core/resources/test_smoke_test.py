@@ -160,3 +160,28 @@ def test_components_are_tried_with_the_flags_of_the_new_version() -> None:
     assert not any(each.startswith("--cloud-provider") for each in flags["kube-apiserver"])
     assert "--feature-gates=InitialCorruptCheck=true" in flags["etcd"]
     assert "--v=3" in flags["kubelet"]
+
+
+CHECKING_CTR = """
+if "run" in argv and "-c" in argv:
+    mounts = [dict(item.split("=", 1) for item in word.split(",")) for word in argv if word.startswith("--mount")]
+    (config,) = [mount for mount in mounts if mount["dst"] == argv[-1]]
+    assert {mount["options"] for mount in mounts} == {"rbind:ro"} and len(mounts) == 2
+    if any(word in argv for word in open(config["src"]).read().split()):
+        raise SystemExit("has the same name")
+"""
+
+
+@pytest.mark.parametrize(
+    ("rejecting", "fails", "unchecked"),
+    [((), False, 0), ((NEW_IMAGE,), True, 0), ((NEW_IMAGE, OLD_IMAGE), False, 1)],
+)
+async def test_an_image_must_accept_its_configuration(
+    host: Host, binaries: FakeBinaries, *, rejecting: tuple[Artifact, ...], fails: bool, unchecked: int
+) -> None:
+    """The imitation of ctr fails for the images that the mounted file lists."""
+    binaries.add("ctr", CHECKING_CTR)
+    content = " ".join(image.ref for image in rejecting).encode()
+    config = smoke_test.ConfigCheck(("-c", "-f"), Path("/etc/a.cfg"), content, (Path("/ca.crt"),))
+    verdict = await replace(IMAGE, config=config).verdict(host)
+    assert ("has the same name" in (verdict.failure or ""), len(verdict.unchecked)) == (fails, unchecked)
