@@ -298,9 +298,10 @@ def _is_newer_etcd_patch(mismatch: _TagMismatch) -> bool:
 
 def etcd_update_warnings(arguments: AdoptArguments, artifacts: Sequence[Artifact]) -> list[str]:
     """Return a warning if the adoption updates etcd to the bundle's newer patch."""
+    version = arguments.cluster.kubernetes_version
     return [
-        f"etcd is updated from {mismatch.running} to {mismatch.bundled}, one member at a time; to keep it, use a "
-        f"bundle from `kfctl bundle create {arguments.cluster.kubernetes_version} --etcd {mismatch.running}`"
+        f"etcd is updated from {mismatch.running} to {mismatch.bundled}, which restarts one member at a time; "
+        f"to keep it, use a bundle from `kfctl bundle create {version} --etcd {mismatch.running}`"
         for mismatch in _mismatches(arguments, artifacts)
         if _is_newer_etcd_patch(mismatch)
     ]

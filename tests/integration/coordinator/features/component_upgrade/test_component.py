@@ -15,6 +15,7 @@ from kubefort.model.operations.operation import (
 )
 from kubefort.model.releases import outdated
 from kubefort.model.settings.cluster import ContainerRuntime
+from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.component_upgrade import multi_minor
@@ -95,6 +96,22 @@ async def test_an_upgrade_warns_about_what_would_be_out_of_support(
     (containerd,) = (each for each in state.warnings if str(outdated.warning("containerd", "1.7.24")) in each)
     assert (state.status, "w-1" in containerd, "w-2" in containerd) == ("succeeded", False, True)
     assert outdated.warning("Kubernetes", NEW) in state.warnings
+
+
+async def test_outdated_runc_and_etcd_are_named(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outdated, "today", lambda: "2027-01-08")
+    await cluster(running)
+    coordinator = running.world.coordinator
+    add(running, "v1.37.0", "3.7.1")
+    await upgrade_component(running, "etcd", "v1.37.0")
+    assert fleet_view.without_hosts(coordinator, ()).etcd_version == "3.7.1"
+    runtime = RuntimeStatus("2.3.9", own_runc="1.5.2")
+    running.world.host_named("w-1").runtime = runtime
+    coordinator.publisher.update_host("w-1", renew_before=1.0)
+    await running.world.until(lambda: runtimes.reported(coordinator, "w-1") == runtime)
+    state = await running.start("upgrade", options(), dry_run=True)
+    assert outdated.warning("etcd", "3.7.1") in state.warnings
+    assert any(warning.startswith(f"w-1: {outdated.warning('runc', '1.5.2')}") for warning in state.warnings)
 
 
 async def test_containerd_upgrade_changes_only_the_hosts_with_that_source(running: Running) -> None:
