@@ -90,6 +90,10 @@ pins: $(READY) ## Record the hashes of the versions in packaging/requirements.tx
 	@$(BIN)/uv pip compile --quiet --no-deps --no-annotate --generate-hashes --custom-compile-command 'make pins' \
 		packaging/requirements.txt --output-file packaging/wheels.txt
 
+.PHONY: outdated
+outdated: $(READY) ## List the pinned releases, such as containerd's, that upstream has passed; needs api.github.com
+	@$(PYTHON) packaging/upstream.py
+
 .PHONY: packages deb wheel repo
 packages: $(BIN)/nfpm ## Build into dist/ the .deb and .rpm packages and their SBOMs, for amd64 and arm64, and kfctl's wheel
 	@$(PYTHON) packaging/build.py

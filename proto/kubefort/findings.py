@@ -306,6 +306,15 @@ OPEN_FILES = declare(
     _on_host(_RAISE_LIMIT, "systemctl", "edit", "containerd"),
     from_agent=True,
 )
+APPARMOR = declare(
+    "AppArmor",
+    "warning",
+    "AppArmor denies signals between the processes of a pod",
+    by_hand("if containerd lacks the rule", "kfctl", "upgrade", "apply", "--component", "containerd", "VERSION"),
+    by_hand("once containerd has the rule", "kfctl", "node", "reboot", "{host}"),
+    _on_host("or set kernel.apparmor_restrict_unprivileged_unconfined to 0, which relaxes it for all users"),
+    from_agent=True,
+)
 
 # Reported by agents: settings of the host's owner.
 _REMOUNT = _on_host("also remove noexec from /etc/fstab", *fixes.script(f"mount -o remount,exec {_MOUNT}"))
@@ -865,6 +874,22 @@ CONTAINERD_OUTDATED = declare(
     "a containerd version should be replaced",
     fixes.inspect("kfctl", "nodes", shows="shows the hosts"),
     by_hand("", "kfctl", "upgrade", "apply", "--component", "containerd", "VERSION"),
+)
+RUNC_OUTDATED = declare(
+    "RuncOutdated",
+    "warning",
+    "a runc version should be replaced",
+    by_hand("if the hosts have their own runc, update its package"),
+    by_hand("if they have the bundle's", "kfctl", "upgrade", "apply", "--component", "containerd", "VERSION"),
+)
+ETCD_OUTDATED = declare(
+    "EtcdOutdated",
+    "warning",
+    "the etcd version should be replaced",
+    fixes.inspect("kfctl", "upgrade", "plan"),
+    by_hand(
+        "with a new bundle of another patch release", "kfctl", "upgrade", "apply", "--component", "etcd", "VERSION"
+    ),
 )
 
 # The machine on which kfctl runs.

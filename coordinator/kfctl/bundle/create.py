@@ -30,7 +30,7 @@ from kubefort.model.releases.bundle import (
 )
 from kubefort.model.settings.addons import HELM
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.versions import Version, parse, rules
+from kubefort.model.versions import Version, crictl_release, newest_etcd, parse, rules
 from kubefort.system import file_status, files, untrusted_files
 from kubefort.system.process import run
 
@@ -69,7 +69,7 @@ class BundleContents:
     Attributes:
         base: A bundle to copy files from: all of them if it has the same version, and otherwise those of its add-ons.
         config: The add-ons to collect charts and images for.
-        etcd: A release such as 3.6.11, or the tag of its image such as 3.6.11-0, instead of the one that kubeadm names.
+        etcd: A release such as 3.6.11, or the tag of its image such as 3.6.11-0, instead of the newest known patch.
     """
 
     version: str
@@ -189,17 +189,17 @@ def _download_core(
 ) -> tuple[str, list[BundleArtifact]]:
     """Download Kubernetes, etcd and the container runtime. Return etcd's version and the files.
 
-    If `contents.etcd` is None, the version of etcd is the one that kubeadm names.
+    If `contents.etcd` is None, etcd is the newest known patch of the minor version that kubeadm names.
     """
     kubeadm_images = [Reference.parse(line) for line in bundle.kubeadm_images(version)]
-    if contents.etcd:
-        kubeadm_images = _with_etcd_version(kubeadm_images, contents.etcd)
     etcd_tags = [image.version for image in kubeadm_images if image.name == "etcd"]
     if not etcd_tags:
         raise InvalidInput(f"kubeadm {version} does not list an etcd image")
-    etcd_version = _etcd_release(etcd_tags[0])
+    etcd_tag = _etcd_tag(contents.etcd) if contents.etcd else _newest_etcd_tag(etcd_tags[0])
+    kubeadm_images = _with_etcd_tag(kubeadm_images, etcd_tag)
+    etcd_version = _etcd_release(etcd_tag)
 
-    crictl_version = contents.crictl or f"1.{version.minor}.0"
+    crictl_version = contents.crictl or crictl_release(version.minor)
     binaries = [*bundle.kubernetes(version), *bundle.crictl(crictl_version), *bundle.etcd(etcd_version)]
     artifacts = sorted(binaries, key=lambda binary: binary.name)
     if "containerd" in releases:
@@ -210,17 +210,26 @@ def _download_core(
     return etcd_version, artifacts
 
 
-def _with_etcd_version(references: list[Reference], etcd: str) -> list[Reference]:
-    """Give the etcd image the tag for `etcd`, which is a release such as 3.6.11 or a tag such as 3.6.11-0."""
+def _newest_etcd_tag(kubeadms_tag: str) -> str:
+    """Return the tag of the newest known patch, or kubeadm's own tag unless that patch is newer."""
+    kubeadms_release = _etcd_release(kubeadms_tag)
+    release = newest_etcd(kubeadms_release)
+    return kubeadms_tag if release == kubeadms_release else _etcd_tag(release)
+
+
+def _etcd_tag(etcd: str) -> str:
+    """Return the image's tag for a release such as 3.6.11, or for a tag such as 3.6.11-0."""
     tag = etcd.removeprefix("v")
-    if "-" not in tag:
-        tag += "-0"
+    return tag if "-" in tag else f"{tag}-0"
+
+
+def _with_etcd_tag(references: list[Reference], tag: str) -> list[Reference]:
     return [Reference(image.host, image.repository, tag) if image.name == "etcd" else image for image in references]
 
 
 def _etcd_release(tag: str) -> str:
     """Return an image's tag, such as 3.6.11-0, without the image's revision."""
-    return tag.partition("-")[0]
+    return tag.removeprefix("v").partition("-")[0]
 
 
 def _find_helm(artifacts: Sequence[BundleArtifact]) -> BundleArtifact | None:
@@ -266,7 +275,7 @@ def _refuse_changed_releases(contents: BundleContents, base: Manifest) -> None:
         )
     if contents.crictl:
         raise InvalidInput(f"cannot change crictl of {contents.base}", "omit --release or --base")
-    if contents.etcd and _etcd_release(contents.etcd.removeprefix("v")) != base.etcd_version:
+    if contents.etcd and _etcd_release(contents.etcd) != base.etcd_version:
         raise InvalidInput(f"cannot change etcd {base.etcd_version} of {contents.base}", "omit --etcd or --base")
     base_helm = _find_helm(base.artifacts)
     if base_helm is None or not base_helm.version:
@@ -392,7 +401,7 @@ def _file_alternatives(project: str) -> str:
     mirror_flag = "--helm-url" if project == HELM else "--github-url"
     if project in RELEASES:
         return f"for another version, pass --release {project}=VERSION; for a mirror, pass {mirror_flag} URL"
-    # kubeadm or the upgrade's plan chooses etcd for each bundle, so one flag cannot stand for all of them.
+    # kubeadm or the upgrade's plan chooses etcd's minor version for each bundle, so no one flag suits them all.
     return f"for a mirror, pass {mirror_flag} URL; {_OTHER_ETCD}"
 
 

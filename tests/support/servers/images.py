@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tests.support.servers import mirror
 
-TAG = "3.5.16-0"
+TAG = "3.5.37-0"
 
 
 def _layer(name: str) -> bytes:

@@ -238,7 +238,7 @@ class _InitRun:
 
     async def _print_result(self, bootstrap: OperationState) -> None:
         """Print the warnings about the new cluster, and a new join command for each role."""
-        for finding in releases.of_containerd(await self.client.overview(NO_HOSTS)):
+        for finding in releases.of_runtimes(await self.client.overview(NO_HOSTS)):
             self.report.note(f"warning: {finding.message}; {finding.detail}")
         commands = {role: await join_command(self.client, role) for role in (CONTROL_PLANE, WORKER)}
         overview = await self.client.overview(NO_HOSTS)

@@ -130,7 +130,7 @@ def download(
 ) -> Path:
     """Download the bundle that `cluster` needs to this host, or continue an earlier download, and return it.
 
-    Other downloads are deleted, except for the directories `keep`. `etcd` replaces the release that kubeadm names.
+    Other downloads are deleted, except for the directories `keep`. `etcd` replaces the default release of etcd.
     `architecture` defaults to this host's. Call this outside the event loop, which would delay Ctrl-C.
     """
     version = cluster.kubernetes_version

@@ -16,6 +16,8 @@ CURRENT = 2
 
 ADMISSION_PLUGINS_ADD_UP = 2
 """From this version on, `enable-admission-plugins` in `extraArgs` adds to Kubefort's own plugins."""
+HAPROXY_NAMES_DIFFER = 2
+"""From this version on, HAProxy's frontend has another name than its backend, as HAProxy 3.3 requires."""
 
 NEWER_SETTINGS = {"store": FIRST, "deadHostSeconds": FIRST}
 """A path in cluster.yaml → the version that gave it its present default. Clusters from before 0.1.0 can have 0."""
@@ -50,5 +52,11 @@ HOST_CHANGES = (
         "kube-apiserver",
         "enable the admission plugin NodeRestriction besides those in extraArgs",
         _replaces_node_restriction,
+    ),
+    HostChange(
+        HAPROXY_NAMES_DIFFER,
+        "haproxy",
+        "rename its frontend for HAProxy 3.3 and later, with only a reload",
+        lambda _: True,
     ),
 )

@@ -404,6 +404,8 @@ def warnings(arguments: UpgradeArguments, coordinator: Coordinator) -> tuple[str
     ]
     etcd = _etcd_versions(arguments, coordinator)
     messages.append(version_overrides.etcd_warning(etcd.before, etcd.after))
+    if not record.cluster.external_etcd:
+        messages.append(outdated.warning("etcd", etcd.after))
     # After `check`, a flag is refused only in a plan, in which an earlier step corrects it.
     with contextlib.suppress(Refused):
         messages += omissions(coordinator, arguments.version, record.cluster)

@@ -10,7 +10,7 @@ from kfctl.actions.upgrades import bundles
 from kfctl.local import this_host
 from kubefort.errors import Unavailable
 from kubefort.system import files, paths
-from kubefort_agent.features.preflight.runtime_parts import STACKING
+from kubefort_agent.features.preflight.apparmor_signals import STACKING
 
 from tests.support.kfctl.cli import Kfctl, fake_binary
 
@@ -50,7 +50,8 @@ def test_a_missing_container_policy_prevents_the_download(init: Init) -> None:
     assert (result.exit_code != 0, DOWNLOAD in result.output) == (True, False)
 
 
-def test_denied_signals_are_a_warning_before_the_download(init: Init) -> None:
+def test_denied_signals_are_a_warning_before_the_download(init: Init, binaries: Path) -> None:
+    fake_binary(binaries, "containerd", "echo containerd v2.2.2")
     apparmor = {"sys/module/apparmor/parameters/enabled": "Y\n", "sbin/apparmor_parser": ""}
     output = init({**apparmor, f"proc/sys/{STACKING.replace('.', '/')}": "1\n"}).output
     assert output.index(STACKING) < output.index(DOWNLOAD)
