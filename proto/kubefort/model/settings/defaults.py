@@ -17,6 +17,8 @@ CURRENT = 2
 
 ADMISSION_PLUGINS_ADD_UP = 2
 """From this version on, `enable-admission-plugins` in `extraArgs` adds to Kubefort's own plugins."""
+HAPROXY_NAMES_DIFFER = 2
+"""From this version on, HAProxy's frontend has another name than its backend, as HAProxy 3.3 requires."""
 
 KUBELET_FLAGS_ARE_ESCAPED = 2
 """From this version on, systemd neither splits a value of a kubelet flag nor removes its quotes and backslashes."""
@@ -65,5 +67,11 @@ HOST_CHANGES = (
         "kube-apiserver",
         "enable the admission plugin NodeRestriction besides those in extraArgs",
         _replaces_node_restriction,
+    ),
+    HostChange(
+        HAPROXY_NAMES_DIFFER,
+        "haproxy",
+        "rename its frontend for HAProxy 3.3 and later, with only a reload",
+        lambda _: True,
     ),
 )

@@ -15,6 +15,7 @@ from kubefort.model.operations.operation import (
 )
 from kubefort.model.releases import outdated
 from kubefort.model.settings.cluster import ContainerRuntime
+from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.component_upgrade import multi_minor
@@ -97,6 +98,22 @@ async def test_an_upgrade_warns_about_what_would_be_out_of_support(
     assert outdated.warning("Kubernetes", NEW) in state.warnings
 
 
+async def test_outdated_runc_and_etcd_are_named(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outdated, "today", lambda: "2027-01-08")
+    await cluster(running)
+    coordinator = running.world.coordinator
+    add(running, "v1.37.0", "3.7.1")
+    await upgrade_component(running, "etcd", "v1.37.0")
+    assert fleet_view.without_hosts(coordinator, ()).etcd_version == "3.7.1"
+    runtime = RuntimeStatus("2.3.9", own_runc="1.5.2")
+    running.world.host_named("w-1").runtime = runtime
+    coordinator.publisher.update_host("w-1", renew_before=1.0)
+    await running.world.until(lambda: runtimes.reported(coordinator, "w-1") == runtime)
+    state = await running.start("upgrade", options(), dry_run=True)
+    assert outdated.warning("etcd", "3.7.1") in state.warnings
+    assert any(warning.startswith(f"w-1: {outdated.warning('runc', '1.5.2')}") for warning in state.warnings)
+
+
 async def test_containerd_upgrade_changes_only_the_hosts_with_that_source(running: Running) -> None:
     await cluster(running)
     coordinator = running.world.coordinator
@@ -158,8 +175,8 @@ async def test_member_that_fails_on_the_next_minor_can_roll_back(running: Runnin
 
 async def test_multi_minor_upgrade_is_refused_if_a_later_version_cannot_use_containerd(running: Running) -> None:
     await cluster(running)
-    coordinator, last = running.world.coordinator, "v1.38.0"
-    for version in (NEW, "v1.37.0", last):
+    coordinator, last = running.world.coordinator, "v1.39.0"
+    for version in (NEW, "v1.37.0", "v1.38.0", last):
         coordinator.bundles.add(bundle(running.world.directory / version, version, containerd="2.1.4"))
     await report_runtimes(running, ALL_HOSTS[:-1])
     with pytest.raises(Refused, match=f"{last}: {ALL_HOSTS[-1]} .*1.7.24"):
@@ -172,13 +189,13 @@ async def test_multi_minor_upgrade_is_refused_if_a_later_version_cannot_use_cont
         multi_minor.plan(options(version=last), coordinator)
 
 
-async def test_the_plan_refuses_1_38_on_containerd_1(running: Running) -> None:
+async def test_the_plan_refuses_1_39_on_containerd_1(running: Running) -> None:
     await cluster(running)
-    coordinator, wanted = running.world.coordinator, options(version="v1.38.0")
-    for version in ("v1.37.0", wanted.version):
+    coordinator, wanted = running.world.coordinator, options(version="v1.39.0")
+    for version in ("v1.38.0", wanted.version):
         coordinator.bundles.add(bundle(running.world.directory / version, version, containerd="2.1.4"))
     await report_runtimes(running, ALL_HOSTS[:-1])
-    settings = replace(coordinator.records.require_cluster().cluster, kubernetes_version="v1.37.0")
+    settings = replace(coordinator.records.require_cluster().cluster, kubernetes_version="v1.38.0")
     coordinator.publisher.update_cluster(cluster=settings)
     with pytest.raises(grpc.aio.AioRpcError, match=f"{ALL_HOSTS[-1]} .*1.7.24"):
         await running.start("upgrade", wanted, dry_run=True)
