@@ -7,7 +7,7 @@ import os
 import resource
 import signal
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kubefort.system import file_status
@@ -37,7 +37,7 @@ from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
-from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.backups import backup, backup_file, backup_origin, snapshots
 from kubefort_coordinator.features.etcd_repair import etcd_status, space
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
@@ -118,6 +118,10 @@ def _add_backup_commands(add_command: _AddCommand) -> None:
         "The command prints the CA certificate hash, and any warning.",
     )
     command.add_argument("file", type=Path, metavar="FILE", help="File to write the backup to.")
+    command.add_argument(
+        "--allow-missing-etcd-data", action="store_true", help="Save the backup even if there is no etcd snapshot."
+    )
+    command.add_argument("--dry-run", action="store_true", help="Only check that FILE may be replaced.")
 
     command = add_command(
         "restore",
@@ -171,13 +175,13 @@ def _add_trust_option(command: argparse.ArgumentParser) -> None:
     command.add_argument("--ca-cert-hash", action="append", default=[], dest="trusted", metavar="HASH", help=text)
 
 
-def write_backup(state_dir: Path, file: Path, secret: str) -> str:
+def write_backup(state_dir: Path, file: Path, secret: str, *, allow_missing_etcd_data: bool = False) -> str:
     """Write a backup to `file`, encrypted with `secret` (a passphrase or age public keys).
 
     Return the text of its warning, which is empty if there is none.
     """
     with audit.local_command(state_dir, "Backup", file=str(file)):
-        return asyncio.run(backup.save(state_dir, file, secret)) or ""
+        return asyncio.run(backup.save(state_dir, file, secret, allow_missing_etcd_data=allow_missing_etcd_data)) or ""
 
 
 def restore_backup(state_dir: Path, file: Path, secret: str, address: str, trusted: Sequence[str] = ()) -> str:
@@ -203,19 +207,9 @@ def prepare_restore(state_dir: Path, secret: str, request: RestoreRequest) -> Re
         return asyncio.run(restore_cluster.prepare(state_dir, request, secret))
 
 
-@contextlib.contextmanager
-def _open_copy_of_state(state_dir: Path) -> Iterator[Coordinator]:
-    """Yield a coordinator that works on a copy of this host's state, so that the running one is not disturbed."""
-    with (
-        backup_file.opened(state_dir, copy_database(backup_file.database(state_dir))) as store,
-        contextlib.closing(Coordinator(state_dir, store)) as coordinator,
-    ):
-        yield coordinator
-
-
 def describe_state(state_dir: Path) -> StoredState:
     """Describe the state on this host."""
-    with _open_copy_of_state(state_dir) as coordinator:
+    with backup.open_copy_of_state(state_dir) as coordinator:
         return restore_cluster.describe(coordinator)
 
 
@@ -239,7 +233,7 @@ def list_snapshots(state_dir: Path) -> tuple[SnapshotOverview, ...]:
 
 async def local_etcd_status(state_dir: Path) -> EtcdStatus:
     """Return the status of the etcd members, without the help of a leader."""
-    with _open_copy_of_state(state_dir) as coordinator:
+    with backup.open_copy_of_state(state_dir) as coordinator:
         members = (await etcd_status.read(coordinator)).members
     # No agent is connected to this copy, so none can vouch for a member that is only slow.
     return EtcdStatus(tuple(msgspec.structs.replace(member, unknown=False) for member in members))
@@ -247,7 +241,7 @@ async def local_etcd_status(state_dir: Path) -> EtcdStatus:
 
 async def local_etcd_space(state_dir: Path) -> list[Finding]:
     """Return the finding about a full etcd, if it applies, without the help of a leader."""
-    with _open_copy_of_state(state_dir) as coordinator:
+    with backup.open_copy_of_state(state_dir) as coordinator:
         return await space.check(coordinator)
 
 
@@ -333,8 +327,12 @@ def _run_command(arguments: argparse.Namespace) -> None:
             asyncio.run(run(state_dir, arguments.listen, arguments.enrolment_port, arguments.fleet_port, metrics_port))
         case "setup":
             print(setup(state_dir, arguments.address, arguments.operator_csr, arguments.operator_cert_out))
+        case "backup" if arguments.dry_run:
+            with backup.open_copy_of_state(state_dir) as coordinator:
+                backup.require_replaceable(coordinator, arguments.file)
         case "backup":
-            warning = write_backup(state_dir, arguments.file, _read_secret())
+            allow_missing = arguments.allow_missing_etcd_data
+            warning = write_backup(state_dir, arguments.file, _read_secret(), allow_missing_etcd_data=allow_missing)
             newest_ca_cert_hash = Pki(state_dir).all_ca_cert_hashes()[-1]
             # `kfctl backup` expects the hash on the first line, and then the warning.
             print(newest_ca_cert_hash)

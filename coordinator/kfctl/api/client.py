@@ -345,6 +345,12 @@ class Client:
         request = wire.UploadFileRequest(upload=upload, name=name, offset=offset, data=data)
         return (await self._call(self._stub.UploadFile, request, timeout=COPY_TIMEOUT_S)).directory
 
+    async def backup(self, request: wire.SaveBackupRequest, timeout: float) -> AsyncGenerator[wire.SaveBackupResponse]:
+        """Yield the parts of a new backup, and then its summary."""
+        with self._user_errors():
+            async for answer in self._stub.SaveBackup(request, timeout=timeout):
+                yield answer
+
     async def record_backup(self, receipt: bytes) -> None:
         await self._call(self._stub.RecordBackup, wire.RecordBackupRequest(receipt=receipt))
 

@@ -35,11 +35,10 @@ WITHOUT_CLUSTER = frozenset(
     {"bundle create", "completion", "config print-defaults", "config schema", "config validate", "verify"}
 )
 """The commands that use no configuration."""
-ON_THIS_HOST = frozenset({"adopt", "backup", "coordinator take-over", "init", "join", "reset"})
+ON_THIS_HOST = frozenset({"adopt", "coordinator take-over", "init", "join", "reset"})
 """The commands that always act on the local host, and so never use a context."""
 WHERE_TO_RUN = {
     "adopt": "a control-plane host of the kubeadm cluster",
-    "backup": "a host that runs a coordinator",
     "coordinator take-over": "the control-plane host that `kfctl doctor` names",
     "init": "the first control-plane host",
     "join": "the host that is to join",

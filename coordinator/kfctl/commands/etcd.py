@@ -112,7 +112,7 @@ def save(config: Path, *, name: str, timeout: float, dry_run: bool, output: Outp
     """Save and verify an etcd snapshot.
 
     The snapshot is verified with a test restore, encrypted, and copied to every control-plane host. It is also uploaded
-    to S3 if cluster.yaml configures a bucket.
+    to S3 if cluster.yaml configures a bucket. If that upload fails, the command fails, and the hosts keep the snapshot.
 
     A snapshot with a NAME is kept until you delete it; you can have up to 20. A snapshot without a NAME is called
     manual-TIME, and the latest 12 of those are kept. Neither kind counts towards the number of scheduled snapshots that

@@ -162,7 +162,8 @@ def command(
 
     BACKUP is a file from `kfctl backup`, or s3://BUCKET/PREFIX for the newest backup there. It is used only if no
     coordinator state has survived. kfctl prompts for its passphrase unless you set KUBEFORT_PASSPHRASE or pass
-    --identity. The keys for S3 come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or from ~/.aws/credentials.
+    --identity. The keys for S3 come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, or else from
+    the file AWS_SHARED_CREDENTIALS_FILE, by default ~/.aws/credentials.
 
     Anyone can encrypt a file to a public key. kfctl therefore verifies such a backup with --ca-cert-hash, or with the
     CA that this host trusts. If it has neither, it warns and asks. With --yes, it refuses the backup unless you also

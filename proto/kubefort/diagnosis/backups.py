@@ -66,7 +66,7 @@ def _check_snapshots(overview: Overview) -> Iterator[Finding]:
             f"a snapshot is scheduled every {duration(interval_s)}",
         )
     elif settings.s3 is not None and not newest.uploaded:
-        detail = "if the upload failed, `kfctl events` shows the cause (EtcdNotUploaded)"
+        detail = "if the upload failed, `kfctl events` shows the cause (SnapshotUploadFailed)"
         yield findings.SNAPSHOT_NOT_UPLOADED.report(detail=detail)
 
 
@@ -74,7 +74,8 @@ def _check_backup(overview: Overview) -> Iterator[Finding]:
     """Report a missing backup once there are snapshots, or should be, and an outdated one at any time."""
     backup = overview.backup
     coordinator_host = overview.address or "the coordinator's host"
-    backup_fixes = (fixes.by_hand(f"on {coordinator_host}; keep FILE on another machine", "kfctl", "backup", "FILE"),)
+    place = f"on an admin's laptop or on {coordinator_host}; keep FILE outside the cluster"
+    backup_fixes = (fixes.by_hand(place, "kfctl", "backup", "FILE"),)
     if backup is None:
         if overview.snapshots or _should_have_snapshot(overview):
             detail = "without the key in a backup, no etcd snapshot can be decrypted after the coordinator is lost"

@@ -19,6 +19,7 @@ UNKNOWN = frozenset(
         f"{_SPEC}defaultsVersion",
         f"{_SETTINGS}sysctls",
         f"{_SETTINGS}kernelModules",
+        f"{_SETTINGS}etcdSnapshots.s3.credentialsFile",
         f"{_SETTINGS}nodePools[].sysctls",
         f"{_SETTINGS}nodePools[].kernelModules",
         f"{_SETTINGS}nodePools[].taints[].registrationOnly",

@@ -1,7 +1,6 @@
 """Collect the facts from which `kfctl restore` decides, from the coordinator or from the hosts. Changes nothing."""
 
 import asyncio
-import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
@@ -17,7 +16,7 @@ from kubefort.model.reports.etcd_status import EtcdMember
 from kubefort.model.reports.fleet import BRIEF_HOSTS, CONTROL_PLANES
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 
 from kfctl.actions.recovery import backup, cluster_view, restore_cluster
 from kfctl.actions.recovery.restore_cluster import RestoreOptions
@@ -160,7 +159,7 @@ async def from_hosts(
         # The epoch is 0 unless every control-plane host runs a coordinator.
         replicated = bool(local.spec.store_epoch)
     # A control-plane host that has lost its agent's identity is still a member if it has its etcd data.
-    is_member = has_joined or (local.host in control_planes and os.path.exists(paths.ETCD_DATA / "member"))
+    is_member = has_joined or (local.host in control_planes and file_status.exists(paths.ETCD_DATA / "member"))
 
     coordinator = _coordinator_name(stored.address, control_planes, replicated=replicated)
     hosts_to_ask = dict(control_planes)

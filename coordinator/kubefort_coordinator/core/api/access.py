@@ -81,6 +81,7 @@ ACCESS: dict[str, Access] = {
     "/kubefort.v1.ControlService/StoreFile": Access(role="admin"),
     # The request that uses the upload is audited instead.
     "/kubefort.v1.ControlService/UploadFile": Access(role="admin", audited=False),
+    "/kubefort.v1.ControlService/SaveBackup": Access(role="admin"),
     "/kubefort.v1.ControlService/RecordBackup": Access(role="admin"),
     "/kubefort.v1.ControlService/AddBundle": Access(role="admin"),
     "/kubefort.v1.ControlService/ListBundles": Access(role="viewer", audited=False),

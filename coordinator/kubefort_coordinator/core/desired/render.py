@@ -25,7 +25,7 @@ from kubefort.model.settings.cluster import (
     ProvidedCA,
     RunMode,
 )
-from kubefort.model.settings.host_files import files_for
+from kubefort.model.settings.host_files import files_for, without_s3_credentials
 from kubefort.model.settings.removed_flags import in_version
 
 from kubefort_coordinator.core.desired.key_versions import rotated_keys, rotating_keys
@@ -313,6 +313,7 @@ def render(
 def _host_settings(cluster: Cluster, host: HostRecord) -> Cluster:
     """Return the cluster's settings with the pool's and the host's, without those on which this host does not act."""
     settings = for_host(with_pool(cluster_of(cluster, host), host.pool), host.kubelet)
+    settings = without_s3_credentials(settings)
     settings = msgspec.structs.replace(
         settings, files=files_for(settings, host.role), bgp=bgp.of_host(settings.bgp, host), **_COORDINATOR_ONLY
     )

@@ -1,6 +1,7 @@
 """The bootstrap operation: create a cluster from enrolled hosts."""
 
 import contextlib
+import secrets
 
 import msgspec
 from kubefort.config.validation import validate
@@ -220,6 +221,7 @@ def begin(arguments: BootstrapArguments, coordinator: Coordinator, defaults_vers
     coordinator.records.put_cluster(
         ClusterRecord(
             cluster=cluster,
+            id=secrets.token_hex(6),
             first=arguments.first,
             expected=expected,
             ignored_checks=arguments.ignored_checks,

@@ -7,7 +7,7 @@ import io
 import os
 import zlib
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO, BinaryIO, cast
 
 import pyrage
 from kubefort.errors import InvalidInput, KubefortError
@@ -58,6 +58,21 @@ def decrypt_file(source: Path, target: Path, key: str) -> None:
                 "the file is damaged, is from another cluster, or has a key that is newer than the restored backup; "
                 "use another copy, or restore a newer backup",
             ) from error
+
+
+def is_encrypted_for(reader: IO[bytes], key: str) -> bool:
+    """Return whether a stream is intact, and one of the private keys in `key` decrypts it. Blocks."""
+    with open(os.devnull, "wb") as discarded:
+        try:
+            pyrage.decrypt_io(cast("io.BufferedIOBase", reader), discarded, _identities(key))
+        except pyrage.DecryptError, OSError:
+            return False
+    return True
+
+
+def is_passphrase(secret: str) -> bool:
+    """Return whether `secret` is a passphrase, and not an age key."""
+    return not secret.startswith((_PRIVATE_KEY_PREFIX, _PUBLIC_KEY_PREFIX))
 
 
 def encrypt(content: bytes, secret: str) -> bytes:

@@ -1,16 +1,17 @@
 """Back up a cluster on its coordinator's host, and restore the coordinator. `backup_file` has the format."""
 
+import asyncio
 import contextlib
 import tempfile
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 import msgspec
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.model.settings.cluster import CONTROL_PLANE
-from kubefort.system import file_status, files, paths
+from kubefort.system import backup_archive, file_status, files, paths
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records import opening
@@ -31,44 +32,70 @@ class EncryptedSnapshot(NamedTuple):
     file: Path
 
 
-async def save(directory: Path, file: Path, secret: str) -> str | None:
-    """Write a backup with a new etcd snapshot. The coordinator need not run, or lead.
+class EtcdData(NamedTuple):
+    """The etcd data for a backup, or None if it has none. Unless the snapshot is new, `warning` says so."""
 
-    If no snapshot can be taken, fall back to an earlier one or to none, and return a warning that says so.
-    Raises Refused if `file` exists, and is not a backup or may have newer etcd data than is at hand.
-    """
-    _require_replaceable(file)
-    database = copy_database(backup_file.database(directory))
+    snapshot: EncryptedSnapshot | None
+    warning: str | None = None
+
+
+@contextlib.contextmanager
+def open_copy_of_state(directory: Path) -> Iterator[Coordinator]:
+    """Yield a coordinator that works on a copy of this host's state, so that the running one is not disturbed."""
     with (
-        backup_file.opened(directory, database) as store,
+        backup_file.opened(directory, copy_database(backup_file.database(directory))) as store,
         contextlib.closing(Coordinator(directory, store)) as coordinator,
     ):
+        yield coordinator
+
+
+async def save(directory: Path, file: Path, secret: str, *, allow_missing_etcd_data: bool = False) -> str | None:
+    """Write a backup on a host with a coordinator, which need not run, or lead. Return the warning of `etcd_data_for`.
+
+    Raises Refused like `require_replaceable` and `etcd_data_for`.
+    """
+    with open_copy_of_state(directory) as coordinator:
+        require_replaceable(coordinator, file)
         async with snapshots.workspace(coordinator) as workspace:
-            plain = workspace / "snapshot.db"
-            encrypted = workspace / backup_file.SNAPSHOT
-            warning = None
-            snapshot: EncryptedSnapshot | None
-            try:
-                record = await snapshots.take(coordinator, plain)
-                encryption.encrypt_file(plain, encrypted, coordinator.pki.snapshot_key)
-                snapshot = EncryptedSnapshot(record, encrypted)
-            except KubefortError as error:
-                would_overwrite_backup = file_status.exists(file) and file.stat().st_size > 0
-                if would_overwrite_backup:  # its etcd data may be newer than the fallback's
-                    hint = f"{file} was kept; to save a backup without a new snapshot, choose another file name"
-                    raise Refused(error.message, hint) from error
-                snapshot = _copy_newest_intact_snapshot(coordinator, encrypted)
-                warning = f"{error.message}; {_describe_fallback(snapshot)}"
+            snapshot, warning = await etcd_data_for(
+                coordinator, workspace, replaces=backup_archive.is_occupied(file), allow_missing=allow_missing_etcd_data
+            )
             write(directory, file, secret, snapshot)
     return warning
 
 
-def _copy_newest_intact_snapshot(coordinator: Coordinator, target: Path) -> EncryptedSnapshot | None:
+async def etcd_data_for(coordinator: Coordinator, workspace: Path, *, replaces: bool, allow_missing: bool) -> EtcdData:
+    """Put a new snapshot into `workspace` or, if none can be taken, the newest earlier one.
+
+    Raises Refused if there is no new one and the backup `replaces` another, whose etcd data may be newer; and if there
+    is none at all, unless `allow_missing` is set.
+    """
+    plain = workspace / "snapshot.db"
+    encrypted = workspace / backup_file.SNAPSHOT
+    try:
+        record = await snapshots.take(coordinator, plain)
+        await asyncio.to_thread(encryption.encrypt_file, plain, encrypted, coordinator.pki.snapshot_key)
+    except KubefortError as error:
+        if replaces:
+            hint = "the existing file was kept; to save a backup without a new snapshot, choose another file name"
+            raise Refused(error.message, hint) from error
+        earlier = await _copy_newest_intact_snapshot(coordinator, encrypted)
+        if earlier is None and not allow_missing:
+            raise Refused(
+                f"{error.message}; there is no earlier snapshot either, so a backup could not restore the cluster",
+                "run `kfctl doctor`; to save only the coordinator's state and keys, add --allow-missing-etcd-data",
+            ) from error
+        return EtcdData(earlier, f"{error.message}; {_describe_fallback(earlier)}")
+    plain.unlink()  # the backup needs the space
+    return EtcdData(EncryptedSnapshot(record, encrypted))
+
+
+async def _copy_newest_intact_snapshot(coordinator: Coordinator, target: Path) -> EncryptedSnapshot | None:
     """Copy the encrypted data of the newest intact snapshot to `target`. Return None if there is no such snapshot."""
     for record in reversed(snapshots.usable(coordinator)):
         file = snapshots.path(coordinator, record)
-        if files.sha256(file) == record.sha256:
-            backup_file.copy_snapshot(file, target)
+        if await asyncio.to_thread(files.sha256, file) == record.sha256:
+            await asyncio.to_thread(backup_file.copy_snapshot, file, target)
             return EncryptedSnapshot(record, target)
     return None
 
@@ -83,26 +110,37 @@ def _describe_fallback(snapshot: EncryptedSnapshot | None) -> str:
 def write(directory: Path, file: Path, secret: str, snapshot: EncryptedSnapshot | None = None) -> None:
     """Write a backup, and record what it covers. `secret` is a passphrase, or age public keys separated by spaces.
 
-    Without `snapshot`, the backup has no etcd data. Raises Refused if `file` exists and is not a backup.
+    Without `snapshot`, the backup has no etcd data. Raises Refused like `require_replaceable`.
     """
-    _require_replaceable(file)
+    with open_copy_of_state(directory) as coordinator:
+        require_replaceable(coordinator, file)
+        cluster_id = snapshots.cluster_id(coordinator)
     snapshot_record = snapshot.record if snapshot else None
     snapshot_file = snapshot.file if snapshot else None
     state_files = backup_file.contents(directory, snapshot_record)
     try:
         encrypted_state = encryption.encrypt(backup_file.archive(state_files), secret)
-        backup_file.write(file.absolute(), snapshot_file, encrypted_state)
+        backup_file.write(file.absolute(), snapshot_file, encrypted_state, cluster_id)
     except OSError as error:
         raise KubefortError(f"cannot write {file}: {describe(error)}", f"check `df -h {file.parent}`") from error
     backup_file.keep_receipt(directory, state_files)
 
 
-def _require_replaceable(file: Path) -> None:
-    if not file_status.exists(file):
-        return
-    is_empty_or_backup = file_status.is_file(file) and (file.stat().st_size == 0 or backup_file.has_backup_format(file))
-    if not is_empty_or_backup:
-        raise Refused(f"{file} exists and is not a backup", "choose another file name, or move the existing file")
+def require_replaceable(coordinator: Coordinator, file: Path) -> None:
+    """Raise Refused unless `file` is missing, empty, or a backup of this cluster."""
+    if not _is_own_backup_without_id(coordinator, file):
+        backup_archive.require_replaceable(file, snapshots.cluster_id(coordinator))
+
+
+def _is_own_backup_without_id(coordinator: Coordinator, file: Path) -> bool:
+    """Return whether 0.1.0 has saved `file` for this cluster. Only the key of its etcd data can tell."""
+    record = coordinator.records.cluster()
+    # A later cluster of the same coordinator has the same key, but 0.1.0 has not created it.
+    if record is None or record.id:
+        return False
+    if not backup_archive.is_occupied(file) or backup_archive.cluster_id(file) is not None:
+        return False
+    return backup_file.has_snapshot_for(file, coordinator.pki.snapshot_key)
 
 
 def restore(state_files: Mapping[str, bytes], directory: Path, address: str) -> str:

@@ -2,7 +2,7 @@
 
 SNAPSHOT is the etcd data, encrypted with the coordinator's snapshot key. STATE makes the file a backup. It has the
 coordinator's state and keys, including the snapshot key, and is encrypted with a secret of the operator's. Only STATE
-is held in memory. All functions block.
+is held in memory. A file from `kfctl backup` also has the ID of its cluster. All functions block.
 """
 
 import contextlib
@@ -22,7 +22,7 @@ from typing import IO
 from kubefort.errors import InvalidInput, KubefortError, describe
 from kubefort.model import document
 from kubefort.model.operations import restore
-from kubefort.system import file_status, files, paths
+from kubefort.system import backup_archive, file_status, files, paths
 
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.state.audit import SPOOL
@@ -33,8 +33,8 @@ from kubefort_coordinator.features.addons.helm import WORKSPACE
 from kubefort_coordinator.features.backups import backup_coverage
 from kubefort_coordinator.features.backups.records import SnapshotRecord
 
-STATE = "state.tar.gz.age"
-SNAPSHOT = "etcd.db.gz.age"
+STATE = backup_archive.STATE
+SNAPSHOT = backup_archive.SNAPSHOT
 SNAPSHOT_RECORD = "snapshot.json"
 """The file in STATE that describes SNAPSHOT. Its checksum of the etcd data ties the two members together."""
 DATABASE = paths.DATABASE.name
@@ -65,11 +65,10 @@ _EXCLUDED = {
 """The files and directories that are not copied into STATE. The database is added as a consistent copy instead."""
 _PATH_COMPONENT = re.compile(r"(?!\.\.?\Z)[^\0]{1,200}")
 """Any name of 1 to 200 characters, except "." and ".."."""
-_TAR_NAME_BYTES = 100
 _HINT = "use a file from `kfctl backup`, or a snapshot of a cluster that sets etcdSnapshots.recipients"
 
 
-def write(target: Path, snapshot: Path | None, state: bytes | None = None) -> None:
+def write(target: Path, snapshot: Path | None, state: bytes | None = None, cluster_id: str | None = None) -> None:
     """Write a backup or a snapshot to `target`, atomically and durably.
 
     `snapshot` is a file with the content of SNAPSHOT, and `state` is the content of STATE. None omits that member.
@@ -81,6 +80,9 @@ def write(target: Path, snapshot: Path | None, state: bytes | None = None) -> No
             with tarfile.open(fileobj=file, mode="w") as tar:
                 if state:
                     _add_member(tar, STATE, len(state), io.BytesIO(state))
+                if cluster_id is not None:
+                    line = f"{cluster_id}\n".encode()
+                    _add_member(tar, backup_archive.CLUSTER_ID, len(line), io.BytesIO(line))
                 if snapshot is not None:
                     with snapshot.open("rb") as reader:
                         _add_member(tar, SNAPSHOT, snapshot.stat().st_size, reader)
@@ -98,13 +100,6 @@ def _add_member(tar: tarfile.TarFile, name: str, size: int, content: IO[bytes]) 
     info.mode = 0o600
     info.mtime = int(time.time())
     tar.addfile(info, content)
-
-
-def has_backup_format(file: Path) -> bool:
-    """Return whether a file starts like one in this format. A tar header starts with the member's name."""
-    with file.open("rb") as reader:
-        first_member = reader.read(_TAR_NAME_BYTES).partition(b"\0")[0]
-    return first_member in (STATE.encode(), SNAPSHOT.encode())
 
 
 def _is_plain_file(member: tarfile.TarInfo) -> bool:
@@ -144,6 +139,15 @@ def decrypt_snapshot(file: Path, target: Path, key: str) -> None:
         encryption.decrypt_file(encrypted, target, key)
     finally:
         encrypted.unlink(missing_ok=True)
+
+
+def has_snapshot_for(file: Path, key: str) -> bool:
+    """Return whether `file` has etcd data that the snapshot key `key` decrypts."""
+    try:
+        with _open_member(file, SNAPSHOT, "etcd snapshot") as reader:
+            return encryption.is_encrypted_for(reader, key)
+    except InvalidInput:
+        return False
 
 
 def database(directory: Path) -> Path:

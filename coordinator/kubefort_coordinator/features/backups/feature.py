@@ -1,7 +1,7 @@
 """What snapshots and backups add to the core."""
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -28,6 +28,7 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.backups import (
     backup_coverage,
     etcd_data,
+    remote_backup,
     snapshots,
     snapshots_s3,
 )
@@ -48,7 +49,10 @@ class Backups(Feature):
             coordinator.events.record("", "BackupSaved", f"a backup was saved on {CALLER.get().address}")
             return wire.RecordBackupResponse()
 
-        return {"RecordBackup": record}
+        def save(request: wire.SaveBackupRequest, context: Any) -> AsyncIterator[wire.SaveBackupResponse]:
+            return remote_backup.send(coordinator, request)
+
+        return {"SaveBackup": save, "RecordBackup": record}
 
     def check(self, coordinator: Coordinator, request: hooks.Request) -> None:
         match request:

@@ -51,12 +51,11 @@ def _series_for(arguments: SnapshotArguments) -> str:
 
 def _save_phases(arguments: SnapshotArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     name = arguments.name or None
-    save_or_import: Phase
     if arguments.file:
-        save_or_import = ImportSnapshot(snapshot=name, file=arguments.file)
-    else:
-        save_or_import = SaveSnapshot(snapshot=name, series=_series_for(arguments))
-    return (save_or_import, *replication_phases(coordinator))
+        return (ImportSnapshot(snapshot=name, file=arguments.file), *replication_phases(coordinator))
+    save = SaveSnapshot(snapshot=name, series=_series_for(arguments))
+    requested = save if save.series == retention.MANUAL else None
+    return (save, *replication_phases(coordinator, requested))
 
 
 def _save_title(arguments: SnapshotArguments) -> str:

@@ -13,7 +13,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import plan_of
 from kubefort_coordinator.features.backups import etcd_data, retention, snapshots, snapshots_s3
-from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
+from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
 
 TIMEOUT_S = 60.0
 """Seconds to wait for one host to fetch its snapshots before moving on to the next host."""
@@ -37,6 +37,16 @@ class SaveSnapshot(Phase):
             flag = f"--ca-cert-hash {coordinator.pki.ca_cert_hash}"
             return Done(f"keep this flag with your private key, so that a restore can verify backups: {flag}")
         return DONE
+
+    def saved(self, coordinator: Coordinator) -> SnapshotRecord | None:
+        """Return the snapshot that this phase has saved or, if that has no name, the newest of its series."""
+        if self.snapshot:
+            return SNAPSHOT_TABLE.get(coordinator.records, self.snapshot)
+        records = SNAPSHOT_TABLE.all(coordinator.records)
+        in_series = [
+            record for record in records if not record.imported and retention.series_of(record.name) == self.series
+        ]
+        return max(in_series, key=lambda record: record.name, default=None)
 
 
 @dataclass(frozen=True)
@@ -87,33 +97,61 @@ class CopySnapshots(Phase):
         return Done("\n".join(warnings))
 
 
-def replication_phases(coordinator: Coordinator) -> tuple[Phase, ...]:
-    """Return the phases that copy snapshots to the control-plane hosts and, if configured, to S3."""
+def replication_phases(coordinator: Coordinator, requested: SaveSnapshot | None = None) -> tuple[Phase, ...]:
+    """Return the phases that copy snapshots to the control-plane hosts and, if configured, to S3.
+
+    See UploadSnapshots for `requested`.
+    """
     if coordinator.records.require_cluster().cluster.etcd_snapshots.s3 is None:
         return (CopySnapshots(),)
-    return (CopySnapshots(), UploadSnapshots())
+    return (CopySnapshots(), UploadSnapshots(requested=requested))
 
 
 @dataclass(frozen=True)
 class UploadSnapshots(Phase):
-    """Upload snapshots to S3. A failure only warns, so it blocks no snapshot or upgrade. The next run retries."""
+    """Upload snapshots to S3. Each run retries those that the store lacks.
 
+    The phase fails unless the store gets the snapshot that an operator has `requested`. Any other failure only warns,
+    so that a store that is down holds up no upgrade or restore. The finding SnapshotNotUploaded then reports it.
+    """
+
+    requested: SaveSnapshot | None = None
     name: ClassVar[str] = "upload-snapshots"
     title: ClassVar[str] = "Upload snapshots to S3"
     deadline: ClassVar[float] = 3600.0
 
     async def run(self, coordinator: Coordinator) -> Outcome:
+        failure = await self._upload(coordinator)
+        message = ""
+        if failure is not None:
+            message = f"the S3 store is not up to date: {failure.message}; {failure.hint}"
+            coordinator.events.record("", "SnapshotUploadFailed", message, warning=True)
+        if self.requested is not None:
+            _require_uploaded(self.requested.saved(coordinator), failure)
+        return Done(message)
+
+    async def _upload(self, coordinator: Coordinator) -> KubefortError | None:
+        """Return why the upload failed, or None."""
         try:
             await within(self.deadline / 2, snapshots_s3.upload(coordinator))
         except KubefortError as error:
-            reason = f"{error.message}; {error.hint}"
+            return error
         except TimeoutError:
-            reason = f"timed out after {self.deadline / 2:.0f} s"
-        else:
-            return DONE
-        message = f"the S3 store is not up to date: {reason}"
-        coordinator.events.record("", "SnapshotUploadFailed", message, warning=True)
-        return Done(message)
+            return KubefortError(f"timed out after {self.deadline / 2:.0f} s", "check the connection to the store")
+        return None
+
+
+def _require_uploaded(record: SnapshotRecord | None, failure: KubefortError | None) -> None:
+    """Raise KubefortError unless the snapshot is in S3. It is never Unavailable, which would repeat the phase."""
+    if record is not None and record.uploaded:
+        return
+    if record is None or failure is None:
+        raise KubefortError(
+            "cannot upload the snapshot: it was deleted, or is damaged, or another coordinator has its file",
+            "run `kfctl etcd snapshot save` to save a new one",
+        )
+    message = f"the snapshot {record.name} is saved in the cluster, but not in S3: {failure.message}"
+    raise KubefortError(message, failure.hint) from failure
 
 
 @dataclass(frozen=True)

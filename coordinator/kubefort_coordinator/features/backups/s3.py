@@ -2,14 +2,16 @@
 
 import asyncio
 import base64
-import configparser
-import os
+import ipaddress
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from http import HTTPStatus
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import unquote_to_bytes, urlsplit
 
+from kubefort.config.s3 import S3Keys
 from kubefort.errors import KubefortError, Refused, describe
 from kubefort.model.settings.cluster import S3
 from kubefort.model.settings.http_proxy import proxy_for
@@ -17,10 +19,14 @@ from kubefort.system import tls
 lazy import urllib3
 lazy from minio import Minio
 lazy from minio.error import MinioException, S3Error
-lazy from urllib3 import PoolManager
+lazy from urllib3 import BaseHTTPResponse, PoolManager
+
+from kubefort_coordinator.features.backups.s3_keys import KeySource
 
 CONNECT_S = 10.0
 READ_S = 60.0
+DEFAULT_REGION = "us-east-1"
+_REGION = "[A-Za-z0-9][-A-Za-z0-9_]{0,62}"
 
 
 @dataclass(frozen=True)
@@ -32,18 +38,30 @@ class S3Object:
     time: float
 
 
-@dataclass(frozen=True)
+class _Route(NamedTuple):
+    """How requests name the bucket.
+
+    Attributes:
+        region: With None, minio takes it from the endpoint, or asks the store with GetBucketLocation.
+        is_virtual_host: The bucket is in the host name instead of the path. minio does that by itself for AWS.
+    """
+
+    region: str | None
+    is_virtual_host: bool = False
+
+
+@dataclass
 class Bucket:
     """A `directory` under the prefix. Methods raise KubefortError.
 
-    `credentials` is a file like ~/.aws/credentials. With None, the keys are the user's own, as for the AWS CLI.
     `environment` has the proxy variables.
     """
 
     settings: S3
     directory: str
-    credentials: Path | None
+    keys: KeySource = field(repr=False, compare=False)
     environment: Mapping[str, str] = field(default_factory=dict, repr=False, compare=False)
+    _working_route: _Route | None = field(default=None, init=False, repr=False, compare=False)
 
     def __str__(self) -> str:
         return f"s3://{self.settings.bucket}/{self._object_key('')}"
@@ -53,7 +71,7 @@ class Bucket:
         prefix = self._object_key(below or "")
         is_recursive = below is not None
         entries = await self._call(
-            lambda client: list(client.list_objects(self.settings.bucket, prefix, recursive=is_recursive))
+            lambda client: list(client.list_objects(self.settings.bucket, prefix, recursive=is_recursive)), prefix
         )
         objects = []
         for entry in entries:
@@ -105,25 +123,10 @@ class Bucket:
     def _object_key(self, name: str) -> str:
         return f"{self.settings.prefix.strip('/')}/{self.directory}/{name}".lstrip("/")
 
-    def _read_credentials(self) -> tuple[str, str]:
-        """Return the access key and the secret key. Errors never quote the file, because it contains secrets."""
-        access_key = os.environ.get("AWS_ACCESS_KEY_ID")
-        secret_key = os.environ.get("AWS_SECRET_ACCESS_KEY")
-        if self.credentials is None and access_key and secret_key:
-            return access_key, secret_key
-        parser = configparser.ConfigParser(interpolation=None)
-        path = self.credentials or Path.home() / ".aws/credentials"
-        try:
-            parser.read(path)
-            return parser.get("default", "aws_access_key_id"), parser.get("default", "aws_secret_access_key")
-        except configparser.Error, UnicodeError:
-            raise KubefortError(
-                f"{path} is missing, or has no keys for {self}",
-                "create it with mode 0600 and three lines: [default], aws_access_key_id=..., aws_secret_access_key=...",
-            ) from None
-
-    async def _call[T](self, work: Callable[[Minio], T]) -> T:
-        return await asyncio.to_thread(self._run_with_client, work)
+    async def _call[T](self, work: Callable[[Minio], T], prefix: str | None = None) -> T:
+        """Run `work`, which may be repeated. `prefix` is one that the keys may list; by default, the directory."""
+        listable_prefix = self._object_key("") if prefix is None else prefix
+        return await asyncio.to_thread(self._run_with_client, work, listable_prefix)
 
     def _proxy_arguments(self) -> dict[str, Any]:
         """Return the arguments for urllib3's ProxyManager, or an empty dict if the store is reached without a proxy.
@@ -150,29 +153,130 @@ class Bucket:
             "proxy_ssl_context": tls.client_context(),
         }
 
-    def _run_with_client[T](self, work: Callable[[Minio], T]) -> T:
+    def _run_with_client[T](self, work: Callable[[Minio], T], prefix: str) -> T:
         """Call `work` with a new client, and translate its failures to KubefortError. Blocks."""
-        endpoint = urlsplit(self.settings.endpoint)
-        access_key, secret_key = self._read_credentials()
-        uses_tls = endpoint.scheme == "https"
-        region = self.settings.region or None
+        keys = self.keys.read()
         proxy = self._proxy_arguments()
-        with _connection_pool(proxy, require_tls=uses_tls) as pool:
+        with _connection_pool(proxy, require_tls=urlsplit(self.settings.endpoint).scheme == "https") as pool:
             try:
-                client = Minio(
-                    endpoint.netloc, access_key, secret_key, secure=uses_tls, region=region, http_client=pool
-                )
-                return work(client)
+                return self._run_on_any_route(work, prefix, lambda route: self._client(route, keys, pool))
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:
-                reason = f"{error.code}: {error.message}" if isinstance(error, S3Error) else describe(error)[:300]
+                reason = "; ".join((_describe_failure(error), *getattr(error, "__notes__", ())))
                 through_proxy = f" through the proxy {proxy['proxy_url']}" if proxy else ""
                 message = f"{self} at {self.settings.endpoint}{through_proxy}: {reason}"
-                raise KubefortError(message, self._settings_hint()) from error
+                raise KubefortError(message, self._hint(error)) from error
 
-    def _settings_hint(self) -> str:
-        if self.credentials is None:
-            return "check --s3-endpoint, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-        return f"check etcdSnapshots.s3 in cluster.yaml, and {self.credentials}"
+    def _client(self, route: _Route, keys: S3Keys, pool: PoolManager) -> Minio:
+        endpoint = urlsplit(self.settings.endpoint)
+        client = Minio(
+            endpoint.netloc,
+            access_key=keys.access_key,
+            secret_key=keys.secret_key,
+            session_token=keys.session_token,
+            secure=endpoint.scheme == "https",
+            region=route.region,
+            http_client=pool,
+        )
+        if route.is_virtual_host:
+            client.enable_virtual_style_endpoint()
+        return client
+
+    def _run_on_any_route[T](self, work: Callable[[Minio], T], prefix: str, connect: Callable[[_Route], Minio]) -> T:
+        """Call `work`. If the store refuses this bucket's first request, look for a route that it accepts."""
+        if self._working_route is None:
+            usual_route = _Route(self.settings.region or None)
+            try:
+                result = work(connect(usual_route))
+            except (MinioException, ValueError, SyntaxError) as error:
+                self._working_route = self._find_route(prefix, connect, error)
+                if self._working_route is None:
+                    raise
+            else:
+                self._working_route = usual_route
+                return result
+        return work(connect(self._working_route))
+
+    def _find_route(self, prefix: str, connect: Callable[[_Route], Minio], first_error: Exception) -> _Route | None:
+        """Return a route on which the bucket can be listed, or None. Add any other refusal to `first_error` as a note.
+
+        Many policies do not allow GetBucketLocation, and some stores accept a bucket only in the host name. No error
+        code for either is common to all stores.
+        """
+        # minio has no public attribute for the region that it has found in the endpoint.
+        region = connect(_Route(self.settings.region or None))._base_url.region or DEFAULT_REGION
+        routes = [_Route(region)]
+        if not _is_ip_address(urlsplit(self.settings.endpoint).hostname or ""):
+            routes.append(_Route(region, is_virtual_host=True))
+        seen_codes = {getattr(first_error, "code", None)}
+        for route in routes:
+            error = self._listing_error(connect(route), prefix)
+            named_region = _region_named_by(error) if error else None
+            if named_region not in (None, region) and not self.settings.region:
+                route = route._replace(region=named_region)  # noqa: PLW2901
+                error = self._listing_error(connect(route), prefix)
+            if error is None:
+                return route
+            if isinstance(error, S3Error) and error.code not in seen_codes:
+                seen_codes.add(error.code)
+                style = " with the bucket in the host name" if route.is_virtual_host else ""
+                first_error.add_note(f"in the region {route.region}{style}: {_describe_failure(error)}")
+        return None
+
+    def _listing_error(self, client: Minio, prefix: str) -> Exception | None:
+        """Return why `client` cannot list the bucket, or None if it can.
+
+        A store that ignores the host name answers with the list of all buckets. It would take the first part of an
+        object's key for the bucket, so only a listing of this very bucket counts.
+        """
+        query: dict[str, Any] = {"list-type": "2", "max-keys": "1", "delimiter": "/", "prefix": prefix}
+        try:
+            # minio's public method does not say what the store has listed.
+            listing = client._execute("GET", self.settings.bucket, query_params=query).data
+        except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError, Refused) as error:
+            return error
+        if b"<ListBucketResult" in listing and f"<Name>{self.settings.bucket}</Name>".encode() in listing:
+            return None
+        return ValueError("the answer is not a listing of the bucket")
+
+    def _hint(self, error: BaseException) -> str:
+        region = _region_named_by(error)
+        if self.settings.region and region not in (None, self.settings.region):
+            return f"the bucket is in the region {region}, not {self.settings.region}; set {self.keys.region_setting}"
+        return self.keys.hint
+
+
+def _describe_failure(error: BaseException) -> str:
+    return f"{error.code}: {error.message}" if isinstance(error, S3Error) else describe(error)[:300]
+
+
+def _region_named_by(error: BaseException) -> str | None:
+    """Return the bucket's region if the store has refused a request and named it, in a header or in the body."""
+    if not isinstance(error, S3Error):
+        return None
+    in_header = re.fullmatch(f"({_REGION})", error.response.headers.get("x-amz-bucket-region", ""))
+    in_body = re.search(f"<Region>({_REGION})</Region>", error.response.data.decode(errors="replace"))
+    match = in_header or in_body
+    return match[1] if match else None
+
+
+def _is_ip_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _require_completed(response: BaseHTTPResponse) -> None:
+    """Raise an error of minio if CompleteMultipartUpload has failed although its status is 200.
+
+    S3 sends the status before it assembles the parts, and then any error in the body. minio takes that for success.
+    """
+    if response.status != HTTPStatus.OK or b"<CompleteMultipartUploadResult" in response.data:
+        return
+    if b"<Error" in response.data:
+        raise S3Error.fromxml(response)
+    raise MinioException("the store has not confirmed that the upload is complete")
 
 
 def _connection_pool(proxy_arguments: Mapping[str, Any], *, require_tls: bool) -> PoolManager:
@@ -193,7 +297,10 @@ def _connection_pool(proxy_arguments: Mapping[str, Any], *, require_tls: bool) -
             # Only reads follow redirects. A redirected write loses its signature, and a 303 turns it into a GET
             # whose 200 would count as a stored snapshot.
             follows_redirects = redirect and method in ("GET", "HEAD")
-            return super().urlopen(method, url, follows_redirects, **kw)
+            response = super().urlopen(method, url, follows_redirects, **kw)
+            if method == "POST" and "uploadId=" in urlsplit(url).query:
+                _require_completed(response)
+            return response
 
     retries = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
     timeout = urllib3.Timeout(connect=CONNECT_S, read=READ_S)

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.hosts.spec import Artifact
-from kubefort.system import file_status, files
+from kubefort.system import backup_archive, file_status, files
 from kubefort.system.paths import SNAPSHOTS
 
 from kubefort_coordinator.core.checks.etcd_members import list_members, member_health
@@ -42,6 +42,17 @@ def restore_tool(coordinator: Coordinator) -> Path:
     return coordinator.bundles.restore_tool(version)
 
 
+def cluster_id(coordinator: Coordinator) -> str:
+    """Return the ID that tells this cluster's backups from those of any other. A restore keeps it.
+
+    A cluster that 0.1.0 created has the ID of its fleet, which is in the name of its directory in S3.
+    """
+    record = coordinator.records.cluster()
+    if record is not None and record.id:
+        return record.id
+    return coordinator.pki.fleet_id
+
+
 def directory(coordinator: Coordinator) -> Path:
     return coordinator.directory / "snapshots"
 
@@ -53,10 +64,13 @@ def path(coordinator: Coordinator, record: SnapshotRecord) -> Path:
 
 def _path(state_directory: Path, record: SnapshotRecord) -> Path:
     coordinator_copy = state_directory / "snapshots" / record.artifact.name
-    agent_copy = SNAPSHOTS / record.artifact.name
-    if not os.path.exists(coordinator_copy) and os.path.exists(agent_copy):
-        return agent_copy
+    if not file_status.exists(coordinator_copy) and _has_agent_copy(record.artifact.name):
+        return SNAPSHOTS / record.artifact.name
     return coordinator_copy
+
+
+def _has_agent_copy(file_name: str) -> bool:
+    return file_status.exists(SNAPSHOTS / file_name)
 
 
 def listed(state_directory: Path, records: Records) -> list[SnapshotRecord]:
@@ -175,11 +189,11 @@ async def add(
         encrypted_only: Reject unencrypted files, which anyone with write access to their source could have forged.
     """
     try:
-        file_status = file.stat()
-        is_encrypted = backup_file.has_backup_format(file) or encrypted_only
+        status = file.stat()
+        is_encrypted = backup_archive.has_backup_format(file) or encrypted_only
     except OSError as error:
         raise InvalidInput(f"{file}: {error.strerror}", "check the path of the file") from error
-    data_size = file_status.st_size * COMPRESSION_RATIO if is_encrypted else file_status.st_size
+    data_size = status.st_size * COMPRESSION_RATIO if is_encrypted else status.st_size
     require_space_for(coordinator, data_size)
     async with workspace(coordinator) as work:
         plain = work / "snapshot.db"
@@ -191,7 +205,7 @@ async def add(
         record = msgspec.structs.replace(
             record,
             name=name or _import_name(coordinator, file, record.data_sha256),
-            created=record.created or file_status.st_mtime,
+            created=record.created or status.st_mtime,
             imported=True,
         )
         return await _encrypt_and_record(coordinator, plain, record)
@@ -402,7 +416,7 @@ def only_on(coordinator: Coordinator, host: HostRecord) -> list[str]:
         if snapshot.name in files_elsewhere:
             continue
         # The coordinator has a copy in its own directory, or in that of the agent on its host.
-        if os.path.exists(directory(coordinator) / snapshot.name) or os.path.exists(SNAPSHOTS / snapshot.name):
+        if file_status.exists(directory(coordinator) / snapshot.name) or _has_agent_copy(snapshot.name):
             continue
         names.append(snapshot.name.removesuffix(SNAPSHOT_SUFFIX))
     return names

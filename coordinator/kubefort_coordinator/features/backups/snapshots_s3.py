@@ -28,7 +28,7 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.operations.stored_files import proxy_variables
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.core.util.disk_space import require_disk_space
-from kubefort_coordinator.features.backups import backup_file, backup_origin, etcd_data, snapshots
+from kubefort_coordinator.features.backups import backup_file, backup_origin, etcd_data, s3_keys, snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_SUFFIX, SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.backups.s3 import Bucket, S3Object
 
@@ -112,19 +112,19 @@ def _oldest_snapshot_key(coordinator: Coordinator) -> str:
 def bucket(coordinator: Coordinator, *, original: bool = False) -> Bucket:
     """Return this cluster's directory in the bucket. Raises Refused if no S3 store is configured.
 
-    The directory includes the ID of the fleet, so clusters with the same name can share a bucket without
-    deleting each other's snapshots. A cluster that was restored on a new host has a directory of its own, because the
-    `original` may still run.
+    The directory includes the cluster's ID, so clusters with the same name can share a bucket without deleting each
+    other's snapshots. A cluster that was restored on a new host has a directory of its own, because the `original` may
+    still run.
     """
     record = coordinator.records.require_cluster()
     cluster = record.cluster
     if cluster.etcd_snapshots.s3 is None:
         raise Refused("this cluster has no S3 store", "set etcdSnapshots.s3 and run `kfctl apply -f cluster.yaml`")
-    directory = f"{re.sub(r'[^A-Za-z0-9_.-]', '-', cluster.name)}-{coordinator.pki.fleet_id}"
+    directory = f"{re.sub(r'[^A-Za-z0-9_.-]', '-', cluster.name)}-{snapshots.cluster_id(coordinator)}"
     if record.reverted_term and not original:
         directory += time.strftime("-restored-%Y%m%dT%H%M%SZ", time.gmtime(record.reverted_term))
-    credentials = coordinator.directory / "s3-credentials"
-    return Bucket(cluster.etcd_snapshots.s3, directory, credentials, proxy_variables(coordinator, cluster))
+    keys = s3_keys.of_cluster(coordinator, cluster.etcd_snapshots.s3)
+    return Bucket(cluster.etcd_snapshots.s3, directory, keys, proxy_variables(coordinator, cluster))
 
 
 async def stored(coordinator: Coordinator, *, original: bool = False) -> dict[str, S3Object]:
@@ -274,8 +274,8 @@ async def download_backup(
         return document.decode(receipt.read_bytes(), LocalBackup, receipt.name)
 
     bucket_name, _, url_path = url.removeprefix("s3://").strip("/").partition("/")
-    settings = S3(bucket_name, endpoint, os.environ.get("AWS_REGION", ""))
-    store = Bucket(settings, directory="", credentials=None, environment=os.environ)
+    settings = S3(bucket_name, endpoint, os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION", ""))
+    store = Bucket(settings, directory="", keys=s3_keys.of_user(), environment=os.environ)
     # This lists every key that starts with the path, so also those in the sibling directories PATH-restored-TIME.
     objects = await store.contents(url_path)
     last_uploads = _last_upload_by_directory(objects)

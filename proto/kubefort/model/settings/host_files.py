@@ -97,7 +97,21 @@ def with_sources[C: Cluster](cluster: C, change: Callable[[str], str]) -> C:
     proxy = cluster.proxy
     if proxy is not None:
         proxy = replace(proxy, password_file=changed(proxy.password_file))
+    cluster = _with_s3_credentials(cluster, changed)
     return replace(cluster, bgp=bgp, files=files, registries=registries, proxy=proxy, node_pools=pools)
+
+
+def _with_s3_credentials[C: Cluster](cluster: C, change: Callable[[str], str]) -> C:
+    s3 = cluster.etcd_snapshots.s3
+    if s3 is None or not s3.credentials_file:
+        return cluster
+    s3 = replace(s3, credentials_file=change(s3.credentials_file))
+    return replace(cluster, etcd_snapshots=replace(cluster.etcd_snapshots, s3=s3))
+
+
+def without_s3_credentials(cluster: Cluster) -> Cluster:
+    """Return the settings without the reference to the keys for S3. A host may fetch every file that its spec names."""
+    return _with_s3_credentials(cluster, lambda _: "")
 
 
 def sources(cluster: Cluster) -> tuple[str, ...]:

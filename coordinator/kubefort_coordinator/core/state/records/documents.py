@@ -265,6 +265,7 @@ class ClusterRecord(Document, frozen=True):
         removed_gates: The feature gates that hosts omit; see kubefort.model.settings.removed_flags.Gates.
         refused_writes: The objects that a repair could not update; see core.phases.writes.
         defaults_version: That of the cluster's creation; see kubefort.model.settings.defaults.
+        id: Tells this cluster's backups from those of an earlier one of the same coordinator; "" if 0.1.0 created it.
     """
 
     cluster: Cluster
@@ -308,6 +309,7 @@ class ClusterRecord(Document, frozen=True):
     data_accepted: bool = False
     refused_writes: tuple[str, ...] = ()
     defaults_version: int = defaults.FIRST
+    id: str = ""
 
     @property
     def in_effect(self) -> Cluster:
