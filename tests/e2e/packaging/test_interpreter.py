@@ -40,6 +40,7 @@ import asyncio, http.server, pathlib, ssl, threading
 from kfctl.bundle import download
 from kubefort.errors import KubefortError
 from kubefort.model.settings.cluster import S3
+from kubefort_coordinator.features.backups import s3_keys
 from kubefort_coordinator.features.backups.s3 import Bucket
 
 class Handler(http.server.BaseHTTPRequestHandler):
@@ -51,7 +52,8 @@ context.load_cert_chain("{directory}/server.crt", "{directory}/server.key")
 server.socket = context.wrap_socket(server.socket, server_side=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 url = "https://{host}:%d" % server.server_port
-bucket = Bucket(S3(endpoint=url, bucket="snapshots", region="a"), "a", pathlib.Path("{directory}/credentials"))
+keys = s3_keys.in_file(pathlib.Path("{directory}/credentials"))
+bucket = Bucket(S3(endpoint=url, bucket="snapshots", region="a"), "a", keys)
 for fetch in (lambda: download.fetch(url), lambda: asyncio.run(bucket.contents())):
     try:
         fetch()

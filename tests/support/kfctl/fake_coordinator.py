@@ -2,6 +2,7 @@
 
 import asyncio
 import datetime
+import hashlib
 import ipaddress
 import threading
 import time
@@ -225,6 +226,13 @@ class FakeCoordinator(ControlServiceServicer, EnrolmentServiceServicer, FleetSer
     async def UploadFile(self, request: Any, context: Any) -> control_pb2.UploadFileResponse:
         await self._note("UploadFile", request, context)
         return control_pb2.UploadFileResponse(directory=f"/uploads/{request.upload}")
+
+    async def SaveBackup(self, request: Any, context: Any) -> AsyncIterator[control_pb2.SaveBackupResponse]:
+        await self._note("SaveBackup", request, context)
+        content = b"" if request.dry_run else b"a backup"
+        yield control_pb2.SaveBackupResponse(data=content)
+        summary = control_pb2.BackupSummary(cluster_id="0" * 12, sha256=hashlib.sha256(content).hexdigest())
+        yield control_pb2.SaveBackupResponse(summary=summary)
 
     async def RecordBackup(self, request: Any, context: Any) -> control_pb2.RecordBackupResponse:
         await self._note("RecordBackup", request, context)

@@ -1,4 +1,4 @@
-"""Run an S3 server (moto) on loopback."""
+"""Run an S3 server (moto), by default on loopback."""
 
 import contextlib
 from collections.abc import Iterator
@@ -11,11 +11,11 @@ CREDENTIALS = "[default]\naws_access_key_id = kubefort\naws_secret_access_key = 
 
 
 @contextlib.contextmanager
-def serving() -> Iterator[S3]:
+def serving(host: str = "127.0.0.1") -> Iterator[S3]:
     """Yield the settings for an empty bucket. All servers of one process share their data."""
-    server = ThreadedMotoServer("127.0.0.1", 0, verbose=False)
+    server = ThreadedMotoServer(host, 0, verbose=False)
     server.start()
-    address = f"127.0.0.1:{server.get_host_and_port()[1]}"
+    address = f"{host}:{server.get_host_and_port()[1]}"
     client = Minio(address, "kubefort", "very-secret", secure=False)
     try:
         client.make_bucket("backups")

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 import msgspec
 import yaml
-from kubefort.config import kubectl_yaml, loader, power, validation
+from kubefort.config import host_files, kubectl_yaml, loader, power, validation
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.certificates import CA_FILES, ETCD_CLIENT, SERVED_AT
@@ -23,7 +23,7 @@ from kubefort.model.hosts import coordinators
 from kubefort.model.operations.operation import AdoptArguments, RestartArguments
 from kubefort.model.reports.fleet import BRIEF_HOSTS
 from kubefort.model.settings.cluster import CONTROL_PLANE, SETTINGS, HostEntry
-from kubefort.model.settings.host_files import with_stored_bmcs
+from kubefort.model.settings.host_files import with_sources, with_stored_bmcs
 from kubefort.pki.ca import issued_names
 from kubefort.system import paths, tls
 from kubefort.system.process import CommandFailed, run
@@ -78,13 +78,13 @@ class AdoptOptions:
 
 @dataclass(frozen=True)
 class _Adoption:
-    """A checked adoption, to be run from the host at `address`. `bmc_files` has the BMCs' credentials."""
+    """A checked adoption, to be run from the host at `address`. `credentials` has the files of BMCs and of S3."""
 
     state: KubeadmState
     file: ClusterFile
     host: str
     address: str
-    bmc_files: Mapping[str, bytes]
+    credentials: Mapping[str, bytes]
     restarts_etcd: bool
 
 
@@ -108,7 +108,10 @@ async def adopt(options: AdoptOptions, timeout: float, output: Output, *, dry_ru
     lost = _all_losses(state, left_to_owner(file.dns, file.kube_proxy))
     require_decisions(lost, yaml.safe_load(discovered_text), file, options.ignored)
     address = _control_plane_address(file, host)
-    bmc_files = power.read(file.hosts, options.cluster_file.parent) if options.cluster_file else {}
+    credentials: dict[str, bytes] = {}
+    if options.cluster_file:
+        directory = options.cluster_file.parent
+        credentials = power.read(file.hosts, directory) | host_files.read(file, directory)
     if dry_run:
         print_result(output, f"{options.cluster_file} matches this cluster", "dry-run", clusterFile=discovered_text)
         return
@@ -117,7 +120,7 @@ async def adopt(options: AdoptOptions, timeout: float, output: Output, *, dry_ru
     if options.proceed and output == "text" and sys.stdin.isatty():
         file = _ask_for_coordinators(file)
         restarts_etcd = _ask_for_restart(state)
-    adoption = _Adoption(state, file, host, address, bmc_files, restarts_etcd)
+    adoption = _Adoption(state, file, host, address, credentials, restarts_etcd)
     with contextlib.closing(reporter(output)) as report:
         await _run_adoption(adoption, options, timeout, report)
         if options.proceed:
@@ -162,8 +165,10 @@ async def _run_adoption(adoption: _Adoption, options: AdoptOptions, timeout: flo
             for directory in options.bundles:
                 version = await bundles.add(client, directory, file.trusted_keys)
                 report.note(f"added the bundle for Kubernetes {version}")
-            hosts = with_stored_bmcs(file.hosts, await client.store_files(adoption.bmc_files))
-            operation = await client.start("adopt", msgspec.structs.replace(arguments, hosts=hosts))
+            stored = await client.store_files(adoption.credentials)
+            hosts = with_stored_bmcs(file.hosts, stored)
+            cluster = with_sources(arguments.cluster, lambda source: stored.get(source, source))
+            operation = await client.start("adopt", msgspec.structs.replace(arguments, cluster=cluster, hosts=hosts))
             for warning in operation.warnings:
                 report.note(f"warning: {warning}")
             await join_first(client, adoption.host, adoption.address, options.ignored, report)

@@ -35,7 +35,7 @@ async def download(
         descriptor, name = tempfile.mkstemp(dir=directory, prefix=f".{file.name}.", suffix=".tmp")
         temporary = Path(name)
         try:
-            with open(descriptor, "wb") as writer:
+            with os.fdopen(descriptor, "wb") as writer:
                 summary = await _receive(config, request, timeout, writer.write)
                 writer.flush()
                 os.fsync(writer.fileno())

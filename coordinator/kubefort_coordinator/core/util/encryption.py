@@ -84,7 +84,9 @@ def encrypt(content: bytes, secret: str) -> bytes:
     try:
         recipients = [pyrage.x25519.Recipient.from_str(key) for key in secret.split()]
     except pyrage.RecipientError as error:
-        raise InvalidInput(f"{secret} is not an age public key: {error}", "create one with `age-keygen`") from error
+        # The secret is not quoted, because it may be a passphrase that starts like a key.
+        hint = f"create one with `age-keygen`; a passphrase must not start with {_PUBLIC_KEY_PREFIX}"
+        raise InvalidInput(f"a recipient is not an age public key: {error}", hint) from error
     return bytes(pyrage.encrypt(content, recipients))
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import functools
 import ipaddress
 import re
 from collections.abc import Callable, Mapping
@@ -48,6 +49,13 @@ class _Route(NamedTuple):
 
     region: str | None
     is_virtual_host: bool = False
+
+
+class _RouteSearch(NamedTuple):
+    """A route that works or, if there is none, those refusals of the store that add to the first one."""
+
+    route: _Route | None
+    other_refusals: list[str]
 
 
 @dataclass
@@ -154,17 +162,33 @@ class Bucket:
         }
 
     def _run_with_client[T](self, work: Callable[[Minio], T], prefix: str) -> T:
-        """Call `work` with a new client, and translate its failures to KubefortError. Blocks."""
+        """Call `work` with a new client, and translate its failures to KubefortError. Blocks.
+
+        If the store refuses this bucket's first request, look for a route that it accepts.
+        """
         keys = self.keys.read()
         proxy = self._proxy_arguments()
         with _connection_pool(proxy, require_tls=urlsplit(self.settings.endpoint).scheme == "https") as pool:
+            connect = functools.partial(self._client, keys=keys, pool=pool)
+            route = self._working_route or _Route(self.settings.region or None)
+            other_refusals: list[str] = []
             try:
-                return self._run_on_any_route(work, prefix, lambda route: self._client(route, keys, pool))
+                try:
+                    result = work(connect(route))
+                except (MinioException, ValueError, SyntaxError) as error:
+                    if self._working_route is not None:
+                        raise
+                    self._working_route, other_refusals = self._find_route(prefix, connect, error)
+                    if self._working_route is None:
+                        raise
+                    return work(connect(self._working_route))
             except (MinioException, urllib3.exceptions.HTTPError, OSError, ValueError, SyntaxError) as error:
-                reason = "; ".join((_describe_failure(error), *getattr(error, "__notes__", ())))
+                reason = "; ".join((_describe_failure(error), *other_refusals))
                 through_proxy = f" through the proxy {proxy['proxy_url']}" if proxy else ""
                 message = f"{self} at {self.settings.endpoint}{through_proxy}: {reason}"
                 raise KubefortError(message, self._hint(error)) from error
+        self._working_route = route
+        return result
 
     def _client(self, route: _Route, keys: S3Keys, pool: PoolManager) -> Minio:
         endpoint = urlsplit(self.settings.endpoint)
@@ -181,23 +205,8 @@ class Bucket:
             client.enable_virtual_style_endpoint()
         return client
 
-    def _run_on_any_route[T](self, work: Callable[[Minio], T], prefix: str, connect: Callable[[_Route], Minio]) -> T:
-        """Call `work`. If the store refuses this bucket's first request, look for a route that it accepts."""
-        if self._working_route is None:
-            usual_route = _Route(self.settings.region or None)
-            try:
-                result = work(connect(usual_route))
-            except (MinioException, ValueError, SyntaxError) as error:
-                self._working_route = self._find_route(prefix, connect, error)
-                if self._working_route is None:
-                    raise
-            else:
-                self._working_route = usual_route
-                return result
-        return work(connect(self._working_route))
-
-    def _find_route(self, prefix: str, connect: Callable[[_Route], Minio], first_error: Exception) -> _Route | None:
-        """Return a route on which the bucket can be listed, or None. Add any other refusal to `first_error` as a note.
+    def _find_route(self, prefix: str, connect: Callable[[_Route], Minio], first_error: Exception) -> _RouteSearch:
+        """Look for a route on which the bucket can be listed, after the usual one has failed with `first_error`.
 
         Many policies do not allow GetBucketLocation, and some stores accept a bucket only in the host name. No error
         code for either is common to all stores.
@@ -208,19 +217,21 @@ class Bucket:
         if not _is_ip_address(urlsplit(self.settings.endpoint).hostname or ""):
             routes.append(_Route(region, is_virtual_host=True))
         seen_codes = {getattr(first_error, "code", None)}
-        for route in routes:
+        refusals = []
+        for first_guess in routes:
+            route = first_guess
             error = self._listing_error(connect(route), prefix)
             named_region = _region_named_by(error) if error else None
             if named_region not in (None, region) and not self.settings.region:
-                route = route._replace(region=named_region)  # noqa: PLW2901
+                route = route._replace(region=named_region)
                 error = self._listing_error(connect(route), prefix)
             if error is None:
-                return route
+                return _RouteSearch(route, [])
             if isinstance(error, S3Error) and error.code not in seen_codes:
                 seen_codes.add(error.code)
                 style = " with the bucket in the host name" if route.is_virtual_host else ""
-                first_error.add_note(f"in the region {route.region}{style}: {_describe_failure(error)}")
-        return None
+                refusals.append(f"in the region {route.region}{style}: {_describe_failure(error)}")
+        return _RouteSearch(None, refusals)
 
     def _listing_error(self, client: Minio, prefix: str) -> Exception | None:
         """Return why `client` cannot list the bucket, or None if it can.

@@ -12,6 +12,7 @@ from kubefort.model.settings import http_proxy
 from kubefort.model.settings.cluster import S3, Cluster, Proxy
 from kubefort.model.settings.host_files import secret_name
 from kubefort.system import files, paths
+from kubefort_coordinator.features.backups import s3_keys
 from kubefort_coordinator.features.backups.s3 import Bucket
 
 from tests.support.servers import s3
@@ -50,7 +51,9 @@ async def test_s3_with_tls_goes_through_a_tunnel(
 
         def bucket(password: bytes) -> Bucket:
             variables = http_proxy.variables(Proxy(https_proxy=url, username="user"), password, ())
-            return Bucket(S3("backups", "https://127.0.0.1:9", "a"), "cluster", tmp_path / "keys", variables)
+            return Bucket(
+                S3("backups", "https://127.0.0.1:9", "a"), "cluster", s3_keys.in_file(tmp_path / "keys"), variables
+            )
 
         await bucket(b"p@ss").put(tmp_path / "keys")
         with pytest.raises(KubefortError) as raised:

@@ -7,6 +7,7 @@ import pytest
 from kfctl.bundle import download
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.settings.cluster import S3
+from kubefort_coordinator.features.backups import s3_keys
 from kubefort_coordinator.features.backups.s3 import Bucket
 
 from tests.support.servers.registry import KeyPair, Reply, Request, Server, redirect, serving
@@ -130,7 +131,7 @@ def test_an_invalid_location_fails_without_a_retry(location: str | None) -> None
 def bucket_at(server: Server, directory: Path) -> Bucket:
     credentials = directory / "credentials"
     credentials.write_text("[default]\naws_access_key_id = id\naws_secret_access_key = secret\n")
-    return Bucket(S3("backups", server.url, region="us-east-1"), "cluster", credentials)
+    return Bucket(S3("backups", server.url, region="us-east-1"), "cluster", s3_keys.in_file(credentials))
 
 
 @each_code

@@ -17,6 +17,10 @@ DATA = REPOSITORY / "tests/data/hosts"
 LOGIN = "{username: a, passwordFile: b}"
 UUID = "4c4c4544-0042-3510-8054-b7c04f4d3232"
 
+UPLOADS = (
+    "etcdSnapshots: {s3: {bucket: abc}, recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p]}"
+)
+
 
 def found(text: str) -> list[tuple[str, str]]:
     data = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "kubernetesVersion": "v1.34.3", **yaml.safe_load(text)}
@@ -68,8 +72,8 @@ def host(text: str) -> str:
         (f"registries: {{docker.io: {LOGIN}, registry-1.docker.io: {LOGIN}}}", ""),
         ("registries: {_default: {mirrors: ['https://docker.io']}}", "error"),
         ("registries: {docker.io: {mirrors: ['https://m', 'https://registry-1.docker.io']}}", ""),
-        ("{proxy: {httpsProxy: 'socks5://p'}, etcdSnapshots: {s3: {bucket: abc}}}", "error"),
-        ("{proxy: {httpsProxy: 'socks5://p', noProxy: [amazonaws.com]}, etcdSnapshots: {s3: {bucket: abc}}}", ""),
+        ("proxy: {httpsProxy: 'socks5://p'}\n" + UPLOADS, "error"),
+        ("proxy: {httpsProxy: 'socks5://p', noProxy: [amazonaws.com]}\n" + UPLOADS, ""),
         (
             "proxy: {httpsProxy: 'http://p'}\n"
             + flags("kube-apiserver", "oidc-issuer-url: 'https://id.example', oidc-client-id: a"),

@@ -45,7 +45,9 @@ async def test_changes_and_credentials_are_audited_without_secrets(
         await fleet.SignCertificate(fleet_pb2.SignCertificateRequest(name="apiserver", csr=csr))
         await fleet.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.key"))
     recipient = encryption.public_key(encryption.new_key())
-    await asyncio.to_thread(write_backup, world.coordinator.directory, tmp_path / "backup.age", recipient)
+    await asyncio.to_thread(
+        write_backup, world.coordinator.directory, tmp_path / "backup.age", recipient, allow_missing_etcd_data=True
+    )
     await world.stop()
     await world.start()
     entries = await audit(world)

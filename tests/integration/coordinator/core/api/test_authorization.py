@@ -92,6 +92,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("ControlService/GetClusterFile", control_pb2.GetClusterFileRequest(), OPERATOR),
         ("ControlService/StoreFile", control_pb2.StoreFileRequest(dry_run=True), OPERATOR),
         ("ControlService/UploadFile", control_pb2.UploadFileRequest(upload="0" * 16), OPERATOR),
+        ("ControlService/SaveBackup", control_pb2.SaveBackupRequest(dry_run=True), OPERATOR),
         ("ControlService/RecordBackup", control_pb2.RecordBackupRequest(), OPERATOR),
         ("ControlService/AddBundle", control_pb2.AddBundleRequest(directory="relative"), OPERATOR),
         ("ControlService/ListBundles", control_pb2.ListBundlesRequest(), READERS),

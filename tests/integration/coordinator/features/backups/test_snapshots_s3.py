@@ -3,17 +3,27 @@
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import msgspec
 import pytest
 from kubefort import findings
+from kubefort.diagnosis.cluster import diagnose
+from kubefort.model import document
 from kubefort.model.operations.etcd_operation import FetchSnapshotArguments, SnapshotArguments
 from kubefort.model.operations.operation import ConfigureArguments, OperationState
+from kubefort.model.settings import host_files
 from kubefort.model.settings.cluster import S3, EtcdSnapshots, Proxy
-from kubefort_coordinator.features.backups import snapshots, snapshots_s3
+from kubefort.redaction import sources
+from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.core import hooks
+from kubefort_coordinator.core.api.overview import Overviews
+from kubefort_coordinator.core.engine.phase import Done
+from kubefort_coordinator.features.backups import backup_file, snapshots, snapshots_s3
 from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 from minio import Minio
 
+from tests.support.coordinator.operators import status_of
 from tests.support.coordinator.running import Running
 from tests.support.servers import s3
 from tests.support.servers.registry import Reply, serving
@@ -60,18 +70,90 @@ async def test_latest_snapshots_are_kept_and_can_be_fetched_without_a_record(run
     assert (await do(running, "etcd-snapshot-fetch", FetchSnapshotArguments("a"))).status == "failed"
 
 
-async def test_failed_upload_only_warns_and_is_retried(running: Running, store: S3) -> None:
+async def failure(running: Running, name: str) -> str:
+    """Save a snapshot that cannot be uploaded, check that the cluster keeps it, and return the error."""
+    state = await do(running, "etcd-snapshot", SnapshotArguments(name))
+    newest = snapshots.usable(running.world.coordinator)[-1]
+    assert (state.status, state.phases[-1].status, newest.uploaded) == ("failed", "failed", False)
+    assert newest.name in state.error
+    return f"{state.error}; {state.hint}"
+
+
+def reasons(running: Running) -> set[str]:
+    overview = Overviews(running.world.coordinator, running.world.server.runner).overview()
+    return {finding.reason for finding in diagnose(overview)} & {"OperationFailed", "SnapshotNotUploaded"}
+
+
+async def test_a_save_fails_if_its_upload_does_and_the_next_one_catches_up(running: Running, store: S3) -> None:
     await running.bootstrap()
     await use(running, S3("backups", "http://127.0.0.1:1"))
-    assert "Connection refused" in await save(running, "a")
+    assert "Connection refused" in await failure(running, "a")
     await use(running, S3("nothing", store.endpoint))
-    assert "NoSuchBucket" in await save(running, "b")
+    assert "NoSuchBucket" in await failure(running, "")
     await use(running, store, keys="very-secret")
-    warnings = await save(running, "c")
-    assert ("has no keys" in warnings, "very-secret" in warnings) == (True, False)
+    error = await failure(running, "c")
+    assert ("has no keys" in error, "very-secret" in error) == (True, False)
+    (running.world.coordinator.directory / "s3-credentials").unlink()  # as if it were on a host that does not lead
+    assert "credentialsFile" in await failure(running, "d")
+    assert reasons(running) == {"OperationFailed", "SnapshotNotUploaded"}
+
     await use(running, store)
-    assert await save(running, "d") == ""
-    assert [*await snapshots_s3.stored(running.world.coordinator)] == ["a", "b", "c", "d"]
+    assert await save(running, "d") == "", "the same command finishes the upload"
+    assert len(await snapshots_s3.stored(running.world.coordinator)) == 4
+    assert await save(running, "") == ""
+    assert reasons(running) == set()
+
+
+async def test_a_store_that_is_down_is_only_a_finding_for_the_schedule_and_an_upgrade(running: Running) -> None:
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    await use(running, S3("backups", "http://127.0.0.1:1"))
+    state = await do(running, "etcd-snapshot", SnapshotArguments(scheduled=True))
+    assert (state.status, reasons(running)) == ("succeeded", {"SnapshotNotUploaded"})
+    *_, upload = Backups().phases(coordinator, hooks.BeforeUpgrade())
+    outcome = await upload.run(coordinator)
+    assert isinstance(outcome, Done)
+    assert "Connection refused" in outcome.warnings
+
+
+async def test_the_keys_from_cluster_yaml_stay_with_the_coordinators(running: Running, store: S3) -> None:
+    async def use_stored(content: str) -> str:
+        reference = coordinator.pki.store_file(content.encode())
+        await use(running, msgspec.structs.replace(store, credentials_file=reference), keys="not used")
+        return host_files.secret_name(reference)
+
+    await running.bootstrap()
+    coordinator = running.world.coordinator
+    await use_stored(s3.CREDENTIALS.replace("very-secret", "replaced"))
+    name = await use_stored(f"{s3.CREDENTIALS}aws_session_token = a-temporary-token\n")
+    assert await save(running, "a") == ""
+    assert coordinator.pki.stored_files() == {name}
+    assert {b"very-secret", b"a-temporary-token"} <= set(sources.of_coordinator(coordinator.directory))
+    assert f"secrets/{name}" in backup_file.contents(coordinator.directory)
+    for host in running.world.hosts:
+        assert b"credentialsFile" not in document.encode(coordinator.publisher.spec(host.name))
+        async with host.stub() as stub:
+            status = await status_of(stub.FetchSecret(fleet_pb2.FetchSecretRequest(name=name)))
+        assert status is grpc.StatusCode.PERMISSION_DENIED
+
+
+async def test_a_new_cluster_of_the_same_coordinator_leaves_the_snapshots_of_the_old_one(
+    running: Running, store: S3
+) -> None:
+    await running.bootstrap()
+    await use(running, store)
+    coordinator = running.world.coordinator
+    created = coordinator.records.require_cluster()
+    coordinator.publisher.update_cluster(id="")  # 0.1.0 has created the old one
+    await save(running, "")
+    old_directory = snapshots_s3.bucket(coordinator)
+    old_objects = await old_directory.contents()
+    assert old_directory.directory == f"{created.cluster.name}-{coordinator.pki.fleet_id}"
+
+    coordinator.publisher.update_cluster(id=created.id)
+    for _ in range(3):
+        await save(running, "")
+    assert await old_directory.contents() == old_objects
 
 
 async def test_only_the_clusters_old_unfinished_uploads_are_aborted(running: Running, store: S3) -> None:
@@ -133,9 +215,9 @@ async def test_an_object_in_the_store_is_not_overwritten(running: Running, store
     coordinator, earlier = running.world.coordinator, tmp_path / "a.tar"
     earlier.write_bytes(b"an earlier snapshot")
     await snapshots_s3.bucket(coordinator).put(earlier)
-    warning = await save(running, "a")
+    await failure(running, "a")
     assert (await snapshots_s3.stored(coordinator))["a"].size == earlier.stat().st_size
-    assert (bool(warning), require_snapshot(coordinator.records, "a").uploaded) == (True, False)
+    assert await save(running, "b"), "the conflict is only a warning for a snapshot that is uploaded"
 
 
 async def test_an_upload_that_was_not_recorded_is_recognised(running: Running, store: S3) -> None:

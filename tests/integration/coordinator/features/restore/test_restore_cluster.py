@@ -35,6 +35,7 @@ from kubefort_coordinator.features.backups import (
     backup,
     backup_coverage,
     backup_file,
+    s3_keys,
     schedule,
     snapshots,
     snapshots_s3,
@@ -360,7 +361,7 @@ async def test_with_recipients_snapshots_are_backups_that_stay_current_and_resto
         assert (await prepare(cluster, **where | {"source": url.replace(newest, older)})).workers == ("w-1",)
         with pytest.raises(Refused, match="no backup"):
             await prepare(cluster, **where | {"source": "s3://backups/pro"})
-        other = Bucket(store, "other-cluster", None)
+        other = Bucket(store, "other-cluster", s3_keys.of_user())
         await other.put(snapshots.directory(coordinator) / newest)
         with pytest.raises(Refused, match="several clusters"):
             await prepare(cluster, **where)
@@ -382,7 +383,7 @@ async def test_a_restored_copy_has_its_own_place_in_s3(
     with s3.serving() as store:
         change(cluster, etcd_snapshots=EtcdSnapshots(retention=2, s3=store, recipients=(PUBLIC,)))
         older, _ = await save(), await save()
-        original = Bucket(store, snapshots_s3.bucket(cluster.world.coordinator).directory, None)
+        original = Bucket(store, snapshots_s3.bucket(cluster.world.coordinator).directory, s3_keys.of_user())
         before = await original.contents()
         await find("s3://backups/prod", "once")
         with monkeypatch.context() as patched:
@@ -450,7 +451,7 @@ async def test_the_newest_backup_in_s3_is_the_one_that_the_cluster_saved_last(
     (directory / "z-empty.tar").touch()
     (directory / "z-junk.tar").write_bytes(b"junk" * 1000)
     with s3.serving() as store:
-        bucket = Bucket(store, "cluster", None)
+        bucket = Bucket(store, "cluster", s3_keys.of_user())
         for name in ("newest", "y-renamed", "z-empty", "z-junk"):
             await bucket.put(directory / f"{name}.tar")
         assert await chosen() == "newest.tar"
@@ -487,7 +488,7 @@ async def test_another_object_in_s3_does_not_displace_the_newest_backup(
     with s3.serving() as store:
         uploads = [(genuine, "prod"), (other, name.rpartition("/")[0])]
         for file, directory in reversed(uploads) if "a-locked" in name else uploads:
-            await Bucket(replace(store, prefix=""), directory, None).put(file)
+            await Bucket(replace(store, prefix=""), directory, s3_keys.of_user()).put(file)
         found = snapshots_s3.download_backup("s3://backups/prod", store.endpoint, tmp_path / "found", KEY, ())
         if "z-locked" in name:  # it may be the newest
             with pytest.raises(Refused) as refusal:

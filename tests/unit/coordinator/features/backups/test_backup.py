@@ -1,5 +1,6 @@
 """Test that a backup of a running coordinator is consistent, and that restoring it supersedes the original."""
 
+import contextlib
 import re
 import threading
 from pathlib import Path
@@ -172,6 +173,45 @@ def test_a_backup_replaces_only_another_backup(original: Coordinator, tmp_path: 
     with pytest.raises(Refused):
         backup.write(original.directory, tmp_path / "identity", PUBLIC)
     assert (tmp_path / "identity").read_text() == KEY
+
+
+def test_a_backup_never_replaces_that_of_another_cluster(original: Coordinator, tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    backup.write(original.directory, file, PUBLIC)
+    content = file.read_bytes()
+    setup(tmp_path / "other", "192.0.2.1", None, None)
+    with pytest.raises(Refused):
+        backup.write(tmp_path / "other", file, PUBLIC)
+    # The next cluster of the same coordinator has the same fleet CA and snapshot key.
+    original.records.put_cluster(msgspec.structs.replace(original.records.require_cluster(), id="0123456789ab"))
+    with pytest.raises(Refused):
+        backup.write(original.directory, file, PUBLIC)
+    assert file.read_bytes() == content
+
+
+def test_a_restored_cluster_replaces_its_backup(restored: Coordinator, tmp_path: Path) -> None:
+    content = (tmp_path / "file").read_bytes()
+    backup.write(restored.directory, tmp_path / "file", PUBLIC)
+    assert (tmp_path / "file").read_bytes() != content
+
+
+@pytest.mark.parametrize(
+    ("has_own_key", "cluster_id", "is_replaced"), [(True, "", True), (False, "", False), (True, "0123456789ab", False)]
+)
+def test_a_backup_of_the_last_release_is_recognized_by_its_snapshot_key(
+    original: Coordinator, tmp_path: Path, has_own_key: bool, cluster_id: str, is_replaced: bool
+) -> None:
+    file = tmp_path / "file"
+    (tmp_path / "plain").write_bytes(b"data")
+    key = original.pki.snapshot_key if has_own_key else encryption.new_key()
+    encryption.encrypt_file(tmp_path / "plain", tmp_path / "encrypted", key)
+    backup_file.write(file, tmp_path / "encrypted", b"state")
+    content = file.read_bytes()
+    original.pki.rotate_snapshot_key()
+    original.records.put_cluster(msgspec.structs.replace(original.records.require_cluster(), id=cluster_id))
+    with contextlib.suppress(Refused):
+        backup.write(original.directory, file, PUBLIC)
+    assert (file.read_bytes() != content) == is_replaced
 
 
 def test_a_restore_keeps_a_different_key_that_it_finds(original: Coordinator, tmp_path: Path) -> None:
