@@ -4,14 +4,10 @@ The laptop is the machine that runs the tests. Its user lacks root, and has a ne
 """
 
 import json
-import pwd
 import shutil
 import subprocess
-import tempfile
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import httpx
@@ -21,50 +17,14 @@ from tests.lab import Lab, bundle, until
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.lab.shell import run
 from tests.support.cluster import checks
+from tests.support.cluster.laptop import USER, Laptop, get_access, new_laptop
 from tests.support.cluster.operator import Operator
-from tests.support.kfctl.wheel import build_wheel, install_wheel
 
 pytestmark = pytest.mark.timeout(1800)
 
-USER = pwd.getpwuid(65534)  # the unprivileged user of every distribution
 HOSTS = {"prod": "cp1", "staging": "cp2"}
 """Cluster -> its only host."""
 Clusters = dict[str, Operator]
-
-
-class Laptop:
-    """Runs the wheel's kfctl as USER, in `home`, without any variable of the test's environment."""
-
-    def __init__(self, home: Path, kfctl: Path) -> None:
-        self.home = home
-        self._kfctl = kfctl
-
-    def start(self, *arguments: str, **variables: str) -> subprocess.Popen[str]:
-        return subprocess.Popen(
-            (self._kfctl, *arguments),
-            user=USER.pw_uid,
-            group=USER.pw_gid,
-            extra_groups=(),
-            cwd=self.home,
-            env={"HOME": str(self.home), "PATH": "/usr/bin:/bin", "LANG": "C.UTF-8", **variables},
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-
-    def kfctl(self, *arguments: str, code: int = 0, **variables: str) -> subprocess.CompletedProcess[str]:
-        """Run kfctl, print its output, and check that it exits with `code`."""
-        began = time.monotonic()
-        with self.start(*arguments, **variables) as process:
-            try:
-                stdout, stderr = process.communicate(timeout=1200)
-            finally:
-                process.kill()
-        print(f"$ kfctl {' '.join(arguments)}    # {time.monotonic() - began:.0f}s\n{stderr}{stdout[-3000:]}")
-        assert "Traceback" not in stderr
-        assert process.returncode == code, stderr + stdout
-        return subprocess.CompletedProcess(arguments, process.returncode, stdout, stderr)
 
 
 def side_by_side(action: Callable[[str], None]) -> None:
@@ -75,15 +35,8 @@ def side_by_side(action: Callable[[str], None]) -> None:
 
 @pytest.fixture(scope="module")
 def laptop() -> Iterator[Laptop]:
-    # Only root can enter pytest's temporary directories.
-    with tempfile.TemporaryDirectory(prefix="kubefort-laptop-") as name:
-        directory = Path(name)
-        directory.chmod(0o755)
-        kfctl = install_wheel(build_wheel(directory), directory / "venv")
-        home = directory / "home"
-        home.mkdir()
-        shutil.chown(home, USER.pw_uid, USER.pw_gid)
-        yield Laptop(home, kfctl)
+    with new_laptop() as machine:
+        yield machine
 
 
 @pytest.fixture(scope="module")
@@ -95,13 +48,6 @@ def clusters(lab: Lab) -> Clusters:
         operators[name] = Operator(lab, "trixie", PREVIOUS_MINOR, [host], [], settings={"name": name})
     side_by_side(lambda name: operators[name].build_from_file())
     return operators
-
-
-def get_access(laptop: Laptop, name: str, cluster: Operator) -> None:
-    cluster.first.write("/root/alice.csr", laptop.kfctl("--context", name, "operator", "request").stdout)
-    grant = cluster.first.run("kfctl", "operator", "create", "alice", "--role=admin", "--csr=/root/alice.csr")
-    (laptop.home / "alice.json").write_text(grant)
-    laptop.kfctl("--context", name, "operator", "accept", "alice.json")
 
 
 def cluster_name(status: subprocess.CompletedProcess[str]) -> str:

@@ -1,9 +1,11 @@
-"""The files that the coordinator stores for `files`, `registries`, `proxy`, `addons` and the BMCs of cluster.yaml.
+"""The files that the coordinator stores for `files`, `registries`, `proxy`, `addons`, S3 and the BMCs of cluster.yaml.
 
 See kubefort.model.settings.host_files.
 """
 
 from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import ClassVar
 
 import msgspec
 from kubefort.errors import InvalidInput
@@ -13,6 +15,7 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.power import Bmc
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.state.records.access import FEATURE, Records
 
 
@@ -44,6 +47,19 @@ def _require(coordinator: Coordinator, sources: Iterable[str]) -> None:
 def prune(coordinator: Coordinator) -> None:
     """Delete the stored files that nothing uses any more, such as a replaced password."""
     coordinator.pki.prune_files(in_use(coordinator.records))
+
+
+@dataclass(frozen=True)
+class PruneFiles(Phase):
+    """Run `prune` after a change of a setting that needs no rollout, and so has no other phase that does."""
+
+    name: ClassVar[str] = "prune-files"
+    title: ClassVar[str] = "Delete credentials that are no longer used"
+
+    async def run(self, coordinator: Coordinator) -> Outcome:
+        await coordinator.records.store.durable()
+        prune(coordinator)
+        return DONE
 
 
 def in_use(records: Records) -> set[str]:
