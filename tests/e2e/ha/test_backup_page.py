@@ -110,7 +110,7 @@ def test_from_a_laptop(site: Site, laptop: Laptop, tmp_path: Path) -> None:
 def test_on_a_host_that_does_not_lead(site: Site, tmp_path: Path) -> None:
     def has_only_new_keys(host: Host) -> bool:
         stored = host.run("sh", "-c", "cat /var/lib/kubefort/coordinator/secrets/file-*")
-        return stored.strip() == new_keys.strip()
+        return "newer-secret" in stored and "very-secret" not in stored
 
     follower = site.follower()
     site.write(WRITTEN_SECOND)

@@ -150,7 +150,7 @@ async def test_an_earlier_snapshot_replaces_no_backup(laptop: Laptop, monkeypatc
 async def test_the_keys_for_s3_are_applied_and_never_shown(laptop: Laptop, tmp_path: Path) -> None:
     async def apply(text: str) -> Any:
         (tmp_path / "cluster.yaml").write_text(text)
-        result = await laptop.kfctl("apply", "-f", str(tmp_path / "cluster.yaml"), "--yes", "-o", "json")
+        result = await laptop.kfctl("apply", "-f", str(tmp_path / "cluster.yaml"), "-o", "json")
         assert (result.exit_code, "very-secret" in result.output) == (0, False), result.output
         return json.loads(result.stdout.splitlines()[-1])["changed"]
 

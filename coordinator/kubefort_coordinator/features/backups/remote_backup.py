@@ -73,6 +73,6 @@ async def _write(coordinator: Coordinator, file: Path, request: wire.SaveBackupR
         cluster_id=cluster_id,
         sha256=await asyncio.to_thread(files.sha256, file),
         ca_cert_hash=coordinator.pki.all_ca_cert_hashes()[-1],
-        warning=warning,
+        warning=warning or "",
         receipt=state_files[backup_coverage.RECEIPT],
     )

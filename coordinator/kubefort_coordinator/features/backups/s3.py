@@ -202,7 +202,7 @@ class Bucket:
             http_client=pool,
         )
         if route.is_virtual_host:
-            client.enable_virtual_style_endpoint()
+            client.enable_virtual_style_endpoint()  # type: ignore[no-untyped-call]
         return client
 
     def _find_route(self, prefix: str, connect: Callable[[_Route], Minio], first_error: Exception) -> _RouteSearch:

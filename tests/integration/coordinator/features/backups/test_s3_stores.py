@@ -49,7 +49,7 @@ def accept(request: Request) -> Reply:
 
 
 def signed_region(request: Request) -> str:
-    return re.findall(r"/([^/]+)/s3/aws4_request", request.headers["Authorization"])[0]
+    return str(re.findall(r"/([^/]+)/s3/aws4_request", request.headers["Authorization"])[0])
 
 
 def uploads(server: Server) -> list[str]:

@@ -144,13 +144,13 @@ async def test_a_new_cluster_of_the_same_coordinator_leaves_the_snapshots_of_the
     await use(running, store)
     coordinator = running.world.coordinator
     created = coordinator.records.require_cluster()
-    coordinator.publisher.update_cluster(id="")  # 0.1.0 has created the old one
+    coordinator.records.put_cluster(msgspec.structs.replace(created, id=""))  # 0.1.0 has created the old one
     await save(running, "")
     old_directory = snapshots_s3.bucket(coordinator)
     old_objects = await old_directory.contents()
     assert old_directory.directory == f"{created.cluster.name}-{coordinator.pki.fleet_id}"
 
-    coordinator.publisher.update_cluster(id=created.id)
+    coordinator.records.put_cluster(msgspec.structs.replace(coordinator.records.require_cluster(), id=created.id))
     for _ in range(3):
         await save(running, "")
     assert await old_directory.contents() == old_objects

@@ -130,7 +130,12 @@ OTHER_VALUES: dict[str, Any] = {
         },
         "kube-scheduler": {"extraArgs": {"v": "3"}, "patch": {"metadata": {"labels": {"a": "b"}}}},
     },
-    "etcdSnapshots": {"intervalHours": 1, "retention": 5, "s3": {"prefix": "b/", "region": ""}, "recipients": []},
+    "etcdSnapshots": {
+        "intervalHours": 1,
+        "retention": 5,
+        "s3": {"prefix": "b/", "region": ""},
+        "recipients": ["age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"],
+    },
     "rebootSchedule": {"windows": ["Sun 02:00-05:00"], "update": False, "ignoreGates": [], "minHealthySeconds": 9},
     "files": [{"path": "/etc/c", "content": "new"}],
     "registries": {"docker.io": {"mirrors": [], "plainHttp": False}, "quay.io": {"insecureSkipVerify": True}},

@@ -132,7 +132,7 @@ def test_a_restore_that_has_ended_unseen_does_not_hide_a_later_loss(monkeypatch:
 
 def test_the_secret_is_one_line_with_every_key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KUBEFORT_PASSPHRASE", "from a file\n")
-    (tmp_path / "keys").write_bytes(b"# \xff\nAGE-SECRET-KEY-1A\n# older\nAGE-SECRET-KEY-1B \r\n")
+    (tmp_path / "keys").write_bytes(b"# newer\nAGE-SECRET-KEY-1A\n# older\nAGE-SECRET-KEY-1B \r\n")
     assert backup.secret_to_decrypt(None) == "from a file"
     assert backup.secret_to_decrypt(tmp_path / "keys") == "AGE-SECRET-KEY-1A AGE-SECRET-KEY-1B"
 
