@@ -168,7 +168,10 @@ class Bucket:
         """
         keys = self.keys.read()
         proxy = self._proxy_arguments()
-        with _connection_pool(proxy, require_tls=urlsplit(self.settings.endpoint).scheme == "https") as pool:
+        new_pool = functools.partial(
+            _connection_pool, proxy, require_tls=urlsplit(self.settings.endpoint).scheme == "https"
+        )
+        with new_pool() as pool:
             connect = functools.partial(self._client, keys=keys, pool=pool)
             route = self._working_route or _Route(self.settings.region or None)
             other_refusals: list[str] = []
@@ -178,7 +181,10 @@ class Bucket:
                 except (MinioException, ValueError, SyntaxError) as error:
                     if self._working_route is not None:
                         raise
-                    self._working_route, other_refusals = self._find_route(prefix, connect, error)
+                    # A listing from the target of a redirect would say nothing about the route.
+                    with new_pool(redirects_reads=False) as direct_pool:
+                        connect_directly = functools.partial(self._client, keys=keys, pool=direct_pool)
+                        self._working_route, other_refusals = self._find_route(prefix, connect_directly, error)
                     if self._working_route is None:
                         raise
                     return work(connect(self._working_route))
@@ -290,7 +296,9 @@ def _require_completed(response: BaseHTTPResponse) -> None:
     raise MinioException("the store has not confirmed that the upload is complete")
 
 
-def _connection_pool(proxy_arguments: Mapping[str, Any], *, require_tls: bool) -> PoolManager:
+def _connection_pool(
+    proxy_arguments: Mapping[str, Any], *, require_tls: bool, redirects_reads: bool = True
+) -> PoolManager:
     """Return a pool for minio that restricts redirects, and that trusts the host's CAs, including corporate ones.
 
     minio's default pool trusts only public CAs.
@@ -307,12 +315,15 @@ def _connection_pool(proxy_arguments: Mapping[str, Any], *, require_tls: bool) -
                 )
             # Only reads follow redirects. A redirected write loses its signature, and a 303 turns it into a GET
             # whose 200 would count as a stored snapshot.
-            follows_redirects = redirect and method in ("GET", "HEAD")
+            follows_redirects = redirect and redirects_reads and method in ("GET", "HEAD")
             response = super().urlopen(method, url, follows_redirects, **kw)
             if method == "POST" and "uploadId=" in urlsplit(url).query:
                 _require_completed(response)
             return response
 
-    retries = urllib3.Retry(total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504))
+    private_headers = {*urllib3.Retry.DEFAULT_REMOVE_HEADERS_ON_REDIRECT, "X-Amz-Security-Token"}
+    retries = urllib3.Retry(
+        total=2, backoff_factor=0.2, status_forcelist=(500, 502, 503, 504), remove_headers_on_redirect=private_headers
+    )
     timeout = urllib3.Timeout(connect=CONNECT_S, read=READ_S)
     return RedirectCheckingPool(timeout=timeout, retries=retries, ssl_context=tls.client_context(), **proxy_arguments)

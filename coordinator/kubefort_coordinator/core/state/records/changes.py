@@ -87,6 +87,7 @@ class ClusterChanges(TypedDict, total=False):
     core_objects: tuple[str, ...]
     removed_gates: dict[str, int]
     defaults_version: int
+    id: str
 
 
 class HostChanges(TypedDict, total=False):

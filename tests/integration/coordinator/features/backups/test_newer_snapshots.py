@@ -35,12 +35,12 @@ class Machine:
     def coordinator(self) -> Coordinator:
         return self.world.coordinator
 
-    async def save(self) -> str:
+    async def save(self, status: str = "succeeded") -> str:
         """Save and upload a snapshot a minute later, and renew the marker after another minute."""
         self._ahead_s += 60
         self.coordinator.clock = lambda: time.time() + self._ahead_s
         state = await self.running.end((await self.running.start("etcd-snapshot", SnapshotArguments())).id)
-        assert state.error == ""
+        assert state.status == status, state.error
         await self.world.delivered()
         self._ahead_s += 60
         await etcd_data.watch(self.coordinator)
@@ -102,7 +102,7 @@ async def test_a_newer_snapshot_in_s3_is_reported_and_kept_until_the_data_is_acc
     newer = await machine.save()
     await machine.roll_back()
     if not watched:
-        await machine.save()
+        await machine.save(status="failed")  # its upload is refused
     assert await machine.newer() == newer
     (problem,) = (each for each in findings(without_hosts(machine.coordinator, ())) if each.severity == "error")
     assert (problem.reason, any(newer in each.arguments for each in problem.fixes)) == (

@@ -12,7 +12,7 @@ from kubefort.model.settings.cluster import S3
 from kubefort_coordinator.features.backups import s3_keys
 from kubefort_coordinator.features.backups.s3 import Bucket
 
-from tests.support.servers.registry import Reply, Request, Server, serving
+from tests.support.servers.registry import Reply, Request, Server, redirect, serving
 
 XML = {"Content-Type": "application/xml"}
 LISTING = Reply(headers=XML, body=b"<ListBucketResult><Name>backups</Name></ListBucketResult>")
@@ -66,6 +66,16 @@ async def test_temporary_keys_are_sent_with_their_token(monkeypatch: pytest.Monk
         (tmp_path / "keys").write_text("[prod]\naws_access_key_id=a\naws_secret_access_key=b\naws_session_token=c")
         await bucket.contents()
     assert server.received("X-Amz-Security-Token") == ["from-the-environment", "c"]
+
+
+async def test_the_token_does_not_follow_a_redirect(monkeypatch: pytest.MonkeyPatch) -> None:
+    def handle(request: Request) -> Reply:
+        return LISTING if "other.invalid" in request.path else redirect("http://other.invalid/")
+
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "token")
+    with store(handle, "a") as (bucket, server):
+        await bucket.contents()
+    assert server.received("X-Amz-Security-Token") == ["token", None]
 
 
 @pytest.mark.parametrize("region", ["", "a"])

@@ -303,12 +303,15 @@ async def test_without_etcd_a_backup_warns_and_replaces_no_file(
 
     coordinator, members = cluster.world.coordinator, cluster.fakes.etcd.members
     monkeypatch.setattr(cluster.fakes.etcd, "members", down)
-    assert await back_up(cluster)
+    with pytest.raises(Refused):
+        await back_up(cluster)
+    file = cluster.world.directory / "backup.tar"
+    assert await backup.save(coordinator.directory, file, PUBLIC, allow_missing_etcd_data=True)
     with pytest.raises(Refused, match="no etcd snapshot"):
         await prepare(cluster)
     with pytest.raises(Refused):
         await back_up(cluster)
-    (cluster.world.directory / "backup.tar").unlink()
+    file.unlink()
     monkeypatch.setattr(cluster.fakes.etcd, "members", members)
     await snapshots.create(coordinator, "earlier")
     monkeypatch.setattr(cluster.fakes.etcd, "members", down)

@@ -263,6 +263,7 @@ CLUSTER_VALUES: dict[str, Any] = {
     "revision": 1,
     "revision_time": 1.0,
     "data_id": "0123",
+    "id": "0123456789ab",
     "data_problem": "older",
     "newer_snapshot": "a",
     "data_accepted": True,

@@ -46,6 +46,14 @@ def test_a_new_interval_keeps_the_backups(coordinator: Coordinator) -> None:
     ]
 
 
+def test_the_export_of_a_cluster_that_uploads_without_recipients_changes_nothing(coordinator: Coordinator) -> None:
+    cluster = create(coordinator, etcdSnapshots=SAMPLES["etcdSnapshots"])
+    snapshots = msgspec.structs.replace(cluster.etcd_snapshots, recipients=())
+    coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=snapshots))
+    steps = plan(coordinator, view.of_cluster(coordinator))
+    assert (steps.operations, steps.differences) == ((), ())
+
+
 def test_backups_end_only_if_the_file_names_them_and_after_a_consent(coordinator: Coordinator) -> None:
     before = create(coordinator, etcdSnapshots=SAMPLES["etcdSnapshots"]).etcd_snapshots
     export = view.of_cluster(coordinator)
@@ -55,7 +63,10 @@ def test_backups_end_only_if_the_file_names_them_and_after_a_consent(coordinator
 
     cluster, steps = applied(coordinator, etcdSnapshots={"s3": None, "recipients": []})
     assert (cluster.etcd_snapshots.s3, cluster.etcd_snapshots.recipients) == (None, ())
-    assert steps.unconfirmed == ("etcdSnapshots.s3", "etcdSnapshots.recipients (1 of 1)")
+    assert steps.unconfirmed == (
+        "etcdSnapshots.s3, with the stored content that its references stand for",
+        "etcdSnapshots.recipients (1 of 1)",
+    )
 
 
 def test_a_new_flag_keeps_the_encryption_and_so_does_a_list_that_lacks_its_file(coordinator: Coordinator) -> None:
