@@ -47,7 +47,8 @@ def test_a_new_interval_keeps_the_backups(coordinator: Coordinator) -> None:
 
 
 def test_the_export_of_a_cluster_that_uploads_without_recipients_changes_nothing(coordinator: Coordinator) -> None:
-    cluster = create(coordinator, etcdSnapshots=SAMPLES["etcdSnapshots"])
+    create(coordinator, etcdSnapshots=SAMPLES["etcdSnapshots"])
+    cluster = coordinator.records.require_cluster().cluster
     snapshots = msgspec.structs.replace(cluster.etcd_snapshots, recipients=())
     coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=snapshots))
     steps = plan(coordinator, view.of_cluster(coordinator))
