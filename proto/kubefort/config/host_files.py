@@ -12,6 +12,7 @@ lazy from cryptography import x509
 from kubefort.config import bgp
 from kubefort.config.components import authentication_config_errors
 from kubefort.config.problem import ConfigProblem
+from kubefort.config.s3 import require_valid_keys
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm import hardening
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
@@ -305,6 +306,7 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
         if registry.ca_file in contents:
             require_certificates(directory / registry.ca_file, contents[registry.ca_file])
     _require_passwords(cluster, directory, contents)
+    require_valid_keys(cluster, directory, contents)
     _require_valid_authentication_config(cluster, current or cluster, directory, contents)
     return contents
 

@@ -11,6 +11,7 @@ import msgspec
 
 from kubefort.config import bgp, complete, fields, kubeadm_forms, partial, schema_check, strict_yaml
 from kubefort.config.problem import ConfigProblem
+from kubefort.config.s3 import recipient_errors
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
@@ -183,9 +184,11 @@ def _validate_settings(file: ClusterFile, data: WrittenSettings, current: Cluste
     if current:
         # The file need not list every host, so problems of the list as a whole do not count.
         reported = validate(overlay(current, file, data), file.hosts)
+        reported += recipient_errors(overlay(current, file, data), current)
         return [problem for problem in reported if problem.path != "hosts"]
 
     reported = validate(file.cluster(_PLACEHOLDER_VERSION), file.hosts)
+    reported += recipient_errors(file, None)
     # The file of a new cluster has all labels of the hosts, so their BGP peers can be checked too.
     for problem in bgp.problems(file, file.hosts):
         if problem not in reported:

@@ -1304,6 +1304,96 @@ class UploadFileResponse(_message.Message):
 Global___UploadFileResponse: _TypeAlias = UploadFileResponse  # noqa: Y015
 
 @_typing.final
+class SaveBackupRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECRET_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    ALLOW_MISSING_ETCD_DATA_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    secret: _builtins.str
+    """A passphrase, or age public keys separated by spaces."""
+    replaces: _builtins.bool
+    """The backup will replace an earlier one, so it must have a new etcd snapshot."""
+    allow_missing_etcd_data: _builtins.bool
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        secret: _builtins.str = ...,
+        replaces: _builtins.bool = ...,
+        allow_missing_etcd_data: _builtins.bool = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_missing_etcd_data", b"allow_missing_etcd_data", "dry_run", b"dry_run", "replaces", b"replaces", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SaveBackupRequest: _TypeAlias = SaveBackupRequest  # noqa: Y015
+
+@_typing.final
+class SaveBackupResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DATA_FIELD_NUMBER: _builtins.int
+    SUMMARY_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
+    """The next part of the file."""
+    @_builtins.property
+    def summary(self) -> Global___BackupSummary:
+        """Only in the last response."""
+
+    def __init__(
+        self,
+        *,
+        data: _builtins.bytes = ...,
+        summary: Global___BackupSummary | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["summary", b"summary"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "summary", b"summary"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SaveBackupResponse: _TypeAlias = SaveBackupResponse  # noqa: Y015
+
+@_typing.final
+class BackupSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_ID_FIELD_NUMBER: _builtins.int
+    SHA256_FIELD_NUMBER: _builtins.int
+    CA_CERT_HASH_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    RECEIPT_FIELD_NUMBER: _builtins.int
+    cluster_id: _builtins.str
+    sha256: _builtins.str
+    """The checksum of the file."""
+    ca_cert_hash: _builtins.str
+    warning: _builtins.str
+    """Why the backup has no new etcd snapshot, if it has none."""
+    receipt: _builtins.bytes
+    """What to pass to RecordBackup once the file is stored."""
+    def __init__(
+        self,
+        *,
+        cluster_id: _builtins.str = ...,
+        sha256: _builtins.str = ...,
+        ca_cert_hash: _builtins.str = ...,
+        warning: _builtins.str = ...,
+        receipt: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_cert_hash", b"ca_cert_hash", "cluster_id", b"cluster_id", "receipt", b"receipt", "sha256", b"sha256", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupSummary: _TypeAlias = BackupSummary  # noqa: Y015
+
+@_typing.final
 class RecordBackupRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

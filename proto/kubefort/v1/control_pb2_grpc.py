@@ -165,6 +165,11 @@ class ControlServiceStub:
                 request_serializer=kubefort_dot_v1_dot_control__pb2.UploadFileRequest.SerializeToString,
                 response_deserializer=kubefort_dot_v1_dot_control__pb2.UploadFileResponse.FromString,
                 _registered_method=True)
+        self.SaveBackup = channel.unary_stream(
+                '/kubefort.v1.ControlService/SaveBackup',
+                request_serializer=kubefort_dot_v1_dot_control__pb2.SaveBackupRequest.SerializeToString,
+                response_deserializer=kubefort_dot_v1_dot_control__pb2.SaveBackupResponse.FromString,
+                _registered_method=True)
         self.RecordBackup = channel.unary_unary(
                 '/kubefort.v1.ControlService/RecordBackup',
                 request_serializer=kubefort_dot_v1_dot_control__pb2.RecordBackupRequest.SerializeToString,
@@ -364,8 +369,15 @@ class ControlServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SaveBackup(self, request, context):
+        """Stream a new, encrypted backup, and then its summary. With dry_run, only send the cluster's ID in a summary.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RecordBackup(self, request, context):
-        """Record a backup that was saved on a host whose coordinator does not lead.
+        """Record a backup that was saved on another machine than the leader's host.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -516,6 +528,11 @@ def add_ControlServiceServicer_to_server(servicer, server):
                     servicer.UploadFile,
                     request_deserializer=kubefort_dot_v1_dot_control__pb2.UploadFileRequest.FromString,
                     response_serializer=kubefort_dot_v1_dot_control__pb2.UploadFileResponse.SerializeToString,
+            ),
+            'SaveBackup': grpc.unary_stream_rpc_method_handler(
+                    servicer.SaveBackup,
+                    request_deserializer=kubefort_dot_v1_dot_control__pb2.SaveBackupRequest.FromString,
+                    response_serializer=kubefort_dot_v1_dot_control__pb2.SaveBackupResponse.SerializeToString,
             ),
             'RecordBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.RecordBackup,
@@ -1236,6 +1253,33 @@ class ControlService:
             '/kubefort.v1.ControlService/UploadFile',
             kubefort_dot_v1_dot_control__pb2.UploadFileRequest.SerializeToString,
             kubefort_dot_v1_dot_control__pb2.UploadFileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SaveBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kubefort.v1.ControlService/SaveBackup',
+            kubefort_dot_v1_dot_control__pb2.SaveBackupRequest.SerializeToString,
+            kubefort_dot_v1_dot_control__pb2.SaveBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

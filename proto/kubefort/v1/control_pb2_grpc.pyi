@@ -81,8 +81,10 @@ class ControlServiceStub:
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
     UploadFile: _grpc.UnaryUnaryMultiCallable[_control_pb2.UploadFileRequest, _control_pb2.UploadFileResponse]
     """Store a part of a file on the leader's host, for a request that names a path there."""
+    SaveBackup: _grpc.UnaryStreamMultiCallable[_control_pb2.SaveBackupRequest, _control_pb2.SaveBackupResponse]
+    """Stream a new, encrypted backup, and then its summary. With dry_run, only send the cluster's ID in a summary."""
     RecordBackup: _grpc.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]
-    """Record a backup that was saved on a host whose coordinator does not lead."""
+    """Record a backup that was saved on another machine than the leader's host."""
     AddBundle: _grpc.UnaryUnaryMultiCallable[_control_pb2.AddBundleRequest, _control_pb2.AddBundleResponse]
     """Register a bundle directory on the leader's host. Returns when the other coordinators have copied it."""
     ListBundles: _grpc.UnaryUnaryMultiCallable[_control_pb2.ListBundlesRequest, _control_pb2.ListBundlesResponse]
@@ -140,8 +142,10 @@ class ControlServiceAsyncStub(ControlServiceStub):
     """Store a file that cluster.yaml names, and return its reference. With dry_run, only return the reference."""
     UploadFile: _aio.UnaryUnaryMultiCallable[_control_pb2.UploadFileRequest, _control_pb2.UploadFileResponse]  # type: ignore[assignment]
     """Store a part of a file on the leader's host, for a request that names a path there."""
+    SaveBackup: _aio.UnaryStreamMultiCallable[_control_pb2.SaveBackupRequest, _control_pb2.SaveBackupResponse]  # type: ignore[assignment]
+    """Stream a new, encrypted backup, and then its summary. With dry_run, only send the cluster's ID in a summary."""
     RecordBackup: _aio.UnaryUnaryMultiCallable[_control_pb2.RecordBackupRequest, _control_pb2.RecordBackupResponse]  # type: ignore[assignment]
-    """Record a backup that was saved on a host whose coordinator does not lead."""
+    """Record a backup that was saved on another machine than the leader's host."""
     AddBundle: _aio.UnaryUnaryMultiCallable[_control_pb2.AddBundleRequest, _control_pb2.AddBundleResponse]  # type: ignore[assignment]
     """Register a bundle directory on the leader's host. Returns when the other coordinators have copied it."""
     ListBundles: _aio.UnaryUnaryMultiCallable[_control_pb2.ListBundlesRequest, _control_pb2.ListBundlesResponse]  # type: ignore[assignment]
@@ -354,12 +358,20 @@ class ControlServiceServicer(metaclass=_abc_1.ABCMeta):
         """Store a part of a file on the leader's host, for a request that names a path there."""
 
     @_abc_1.abstractmethod
+    def SaveBackup(
+        self,
+        request: _control_pb2.SaveBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_control_pb2.SaveBackupResponse], _abc.AsyncIterator[_control_pb2.SaveBackupResponse]]:
+        """Stream a new, encrypted backup, and then its summary. With dry_run, only send the cluster's ID in a summary."""
+
+    @_abc_1.abstractmethod
     def RecordBackup(
         self,
         request: _control_pb2.RecordBackupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_control_pb2.RecordBackupResponse, _abc.Awaitable[_control_pb2.RecordBackupResponse]]:
-        """Record a backup that was saved on a host whose coordinator does not lead."""
+        """Record a backup that was saved on another machine than the leader's host."""
 
     @_abc_1.abstractmethod
     def AddBundle(

@@ -37,7 +37,7 @@ from tests.support.kfctl.wheel import build_wheel, install_wheel
 from tests.support.paths import REPOSITORY
 
 UNPRIVILEGED_ID = 65534
-REQUIRED_ARGUMENTS = {"join": "10.0.0.1 --token t --ca-cert-hash h", "backup": "file"}
+REQUIRED_ARGUMENTS = {"join": "10.0.0.1 --token t --ca-cert-hash h"}
 LONG_RUNNING = r"dashboard|events -f|--follow|--watch|shutdown .*--yes|address reconnect"
 """The examples that wait for Ctrl-C, for hosts to power off, or for an address outside this machine."""
 KUBEADM_CONSTANTS = b"""

@@ -87,7 +87,13 @@ SAMPLES: dict[str, Any] = {
     "etcdSnapshots": {
         "intervalHours": 0,
         "retention": 3,
-        "s3": {"bucket": "backups", "endpoint": "https://s3.example.org", "region": "eu", "prefix": "a/"},
+        "s3": {
+            "bucket": "backups",
+            "endpoint": "https://s3.example.org",
+            "region": "eu",
+            "prefix": "a/",
+            "credentialsFile": "password",
+        },
         "recipients": ["age1cuz8q830jtpdcc86tyc242vg2e2xa9z26hwg0l2c7pm85fp2y4kqvvx0j9"],
     },
     "rebootSchedule": {

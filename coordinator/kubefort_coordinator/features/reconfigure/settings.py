@@ -109,12 +109,14 @@ def replan(arguments: ConfigureArguments, coordinator: Coordinator) -> Configure
 
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """Return the phases of the operation, in order."""
+    cleanup = [stored_files.PruneFiles()] if "etcd_snapshots" in arguments.fields else []
     arguments = _with_rollout_fields_only(arguments)
     is_repair = _is_repair(coordinator)
     return (
         *_preparation_phases(arguments, coordinator, is_repair=is_repair),
         *_host_phases(arguments, coordinator),
         *_completion_phases(arguments, is_repair=is_repair),
+        *cleanup,
     )
 
 

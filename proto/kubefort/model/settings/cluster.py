@@ -205,6 +205,9 @@ class S3(Document, frozen=True):
     """Region. If empty, the one that the store reports."""
     prefix: str = ""
     """Prefix for object names."""
+    credentials_file: str = ""
+    """File with the [keys of the store](../tasks/backups.md#keys-for-s3), relative to cluster.yaml. Only the
+    coordinators get it. If empty, `/var/lib/kubefort/coordinator/s3-credentials` on the leader's host."""
 
 
 class EtcdSnapshots(Document, frozen=True):
@@ -215,7 +218,7 @@ class EtcdSnapshots(Document, frozen=True):
     retention: int = 12
     """Number of snapshots of each series to [keep](../concepts/data-retention.md#snapshots)."""
     s3: S3 | None = None
-    """S3-compatible store to which snapshots are also uploaded."""
+    """S3-compatible store to which snapshots are also uploaded. It needs `recipients`."""
     recipients: tuple[str, ...] = ()
     """Public keys from `age-keygen`. If there are any, every snapshot is a complete
     [backup](../tasks/backups.md#schedule-backups), which each of their private keys can restore."""
@@ -434,7 +437,8 @@ class Cluster(Document, frozen=True):
     etcd_snapshots: Annotated[EtcdSnapshots, Setting("at-once", adopt=True)] = EtcdSnapshots()
     """Automatic [etcd snapshots](../tasks/backups.md).
 
-    Example: {s3: {bucket: backups}}
+    Example: {recipients: [age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p],
+        s3: {bucket: backups, credentialsFile: s3-credentials}}
     """
     reboot_schedule: Annotated[RebootSchedule, Setting("at-once", on_hosts=False, public=True, adopt=True)] = (
         RebootSchedule()
