@@ -7,7 +7,7 @@ import io
 import os
 import zlib
 from pathlib import Path
-from typing import BinaryIO
+from typing import IO, BinaryIO, cast
 
 import pyrage
 from kubefort.errors import InvalidInput, KubefortError
@@ -60,6 +60,21 @@ def decrypt_file(source: Path, target: Path, key: str) -> None:
             ) from error
 
 
+def is_encrypted_for(reader: IO[bytes], key: str) -> bool:
+    """Return whether a stream is intact, and one of the private keys in `key` decrypts it. Blocks."""
+    with open(os.devnull, "wb") as discarded:
+        try:
+            pyrage.decrypt_io(cast("io.BufferedIOBase", reader), discarded, _identities(key))
+        except pyrage.DecryptError, OSError:
+            return False
+    return True
+
+
+def is_passphrase(secret: str) -> bool:
+    """Return whether `secret` is a passphrase, and not an age key."""
+    return not secret.startswith((_PRIVATE_KEY_PREFIX, _PUBLIC_KEY_PREFIX))
+
+
 def encrypt(content: bytes, secret: str) -> bytes:
     """Encrypt `content` in memory. `secret` is a passphrase or age public keys (age1...) separated by spaces."""
     if secret.startswith(_PRIVATE_KEY_PREFIX):  # `decrypt` would not take it for a passphrase
@@ -69,7 +84,9 @@ def encrypt(content: bytes, secret: str) -> bytes:
     try:
         recipients = [pyrage.x25519.Recipient.from_str(key) for key in secret.split()]
     except pyrage.RecipientError as error:
-        raise InvalidInput(f"{secret} is not an age public key: {error}", "create one with `age-keygen`") from error
+        # The secret is not quoted, because it may be a passphrase that starts like a key.
+        hint = f"create one with `age-keygen`; a passphrase must not start with {_PUBLIC_KEY_PREFIX}"
+        raise InvalidInput(f"a recipient is not an age public key: {error}", hint) from error
     return bytes(pyrage.encrypt(content, recipients))
 
 

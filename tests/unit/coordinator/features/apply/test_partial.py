@@ -46,6 +46,15 @@ def test_a_new_interval_keeps_the_backups(coordinator: Coordinator) -> None:
     ]
 
 
+def test_the_export_of_a_cluster_that_uploads_without_recipients_changes_nothing(coordinator: Coordinator) -> None:
+    create(coordinator, etcdSnapshots=SAMPLES["etcdSnapshots"])
+    cluster = coordinator.records.require_cluster().cluster
+    snapshots = msgspec.structs.replace(cluster.etcd_snapshots, recipients=())
+    coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(cluster, etcd_snapshots=snapshots))
+    steps = plan(coordinator, view.of_cluster(coordinator))
+    assert (steps.operations, steps.differences) == ((), ())
+
+
 def test_backups_end_only_if_the_file_names_them_and_after_a_consent(coordinator: Coordinator) -> None:
     before = create(coordinator, etcdSnapshots=SAMPLES["etcdSnapshots"]).etcd_snapshots
     export = view.of_cluster(coordinator)
@@ -55,7 +64,10 @@ def test_backups_end_only_if_the_file_names_them_and_after_a_consent(coordinator
 
     cluster, steps = applied(coordinator, etcdSnapshots={"s3": None, "recipients": []})
     assert (cluster.etcd_snapshots.s3, cluster.etcd_snapshots.recipients) == (None, ())
-    assert steps.unconfirmed == ("etcdSnapshots.s3", "etcdSnapshots.recipients (1 of 1)")
+    assert steps.unconfirmed == (
+        "etcdSnapshots.s3, with the stored content that its references stand for",
+        "etcdSnapshots.recipients (1 of 1)",
+    )
 
 
 def test_a_new_flag_keeps_the_encryption_and_so_does_a_list_that_lacks_its_file(coordinator: Coordinator) -> None:
@@ -130,7 +142,12 @@ OTHER_VALUES: dict[str, Any] = {
         },
         "kube-scheduler": {"extraArgs": {"v": "3"}, "patch": {"metadata": {"labels": {"a": "b"}}}},
     },
-    "etcdSnapshots": {"intervalHours": 1, "retention": 5, "s3": {"prefix": "b/", "region": ""}, "recipients": []},
+    "etcdSnapshots": {
+        "intervalHours": 1,
+        "retention": 5,
+        "s3": {"prefix": "b/", "region": ""},
+        "recipients": ["age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p"],
+    },
     "rebootSchedule": {"windows": ["Sun 02:00-05:00"], "update": False, "ignoreGates": [], "minHealthySeconds": 9},
     "files": [{"path": "/etc/c", "content": "new"}],
     "registries": {"docker.io": {"mirrors": [], "plainHttp": False}, "quay.io": {"insecureSkipVerify": True}},
