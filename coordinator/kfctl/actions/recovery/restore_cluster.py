@@ -98,18 +98,10 @@ def begin(
 def _read_earlier_plan() -> RestorePlan | None:
     """Return the plan of an earlier restore on this host, or None if the coordinator state is not from one."""
     file = paths.COORDINATOR / PLAN
-    has_state = _is_visible(paths.DATABASE) or _is_visible(paths.REPLICA)
+    has_state = file_status.is_visible(paths.DATABASE) or file_status.is_visible(paths.REPLICA)
     if not has_state or not file_status.exists(file):
         return None
     return document.decode(file.read_bytes(), RestorePlan, PLAN)
-
-
-def _is_visible(path: Path) -> bool:
-    """Return whether a file exists, as far as this user may know. Only root can enter the coordinator's directory."""
-    try:
-        return file_status.exists(path)
-    except PermissionError:
-        return False
 
 
 def _require_same_request(plan: RestorePlan, options: RestoreOptions) -> None:
