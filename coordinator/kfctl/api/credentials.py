@@ -2,7 +2,6 @@
 
 import contextlib
 import errno
-import os
 import socket
 import time
 from collections.abc import Sequence
@@ -16,7 +15,7 @@ from kubefort.model.document import Document
 from kubefort.model.hosts import coordinators
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
-from kubefort.system import files, paths
+from kubefort.system import file_status, files, paths, user_files
 
 from kfctl.cli import contexts
 
@@ -50,10 +49,12 @@ def load(path: Path) -> Operator:
     if path != paths.OPERATOR_CONFIG:
         return read(path)
     root_credentials = paths.COORDINATOR / paths.LOCAL_OPERATOR
-    if not os.path.exists(path) and os.path.exists(root_credentials):
-        stored = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(root_credentials))
-    else:
+    try:
         stored = read(path)
+    except Unavailable:  # the file does not exist
+        if not _exists_for_this_user(root_credentials):
+            raise
+        stored = admitted(host_port("127.0.0.1", paths.FLEET_PORT), Identity.load(root_credentials))
     current = _after_missed_rotation(stored, root_credentials)
     known_coordinators = coordinators.load(paths.COORDINATORS)
     if known_coordinators:
@@ -66,6 +67,14 @@ def load(path: Path) -> Operator:
     return _through_loopback(_unless_expired(current, root_credentials))
 
 
+def _exists_for_this_user(path: Path) -> bool:
+    """Return whether one of root's files exists, and this user can reach it. Raises OSError if the disk fails."""
+    try:
+        return file_status.exists(path)
+    except PermissionError:
+        return False
+
+
 def _unless_expired(operator: Operator, root_credentials: Path) -> Operator:
     """Return `operator` or, if its certificate has expired, root's credentials from that directory, if it exists.
 
@@ -73,7 +82,7 @@ def _unless_expired(operator: Operator, root_credentials: Path) -> Operator:
     """
     is_renewal_due = operator.renew_from <= time.time()  # this saves parsing the certificate
     has_expired = is_renewal_due and operator.identity.lifetime_remaining <= 0
-    if has_expired and os.path.exists(root_credentials):
+    if has_expired and _exists_for_this_user(root_credentials):
         return admitted(operator.address, Identity.load(root_credentials))
     return operator
 
@@ -119,11 +128,13 @@ def _lost_node_address() -> str | None:
 
 def _after_missed_rotation(operator: Operator, root_credentials: Path) -> Operator:
     """Return `operator` or, if it missed a rotation of the fleet CA, root's credentials from that directory."""
-    ca_file = root_credentials / "ca.crt"
-    if not os.path.exists(ca_file):
+    try:
+        root_ca = (root_credentials / "ca.crt").read_text()
+    except OSError:
+        # Most hosts and users have no such file. If the coordinator's disk fails, `operator` is needed to repair it.
         return operator
     # A `ca` is PEM text. During a rotation, it has both the old and the new CA.
-    operator_trusts_root_ca = ca_file.read_text() in operator.identity.ca
+    operator_trusts_root_ca = root_ca in operator.identity.ca
     if operator_trusts_root_ca:
         return operator
     root_identity = Identity.load(root_credentials)
@@ -140,7 +151,9 @@ def _after_missed_rotation(operator: Operator, root_credentials: Path) -> Operat
 def read(path: Path) -> Operator:
     """Read kfctl.json. Raises Unavailable if it is missing, and InvalidInput if it is unreadable or invalid."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Operator)
+        with path.open("rb") as stream:
+            content = user_files.read_stream(stream, user_files.MAX_KEY_BYTES, str(path))
+        return msgspec.json.decode(user_files.decode(content, str(path)), type=Operator)
     except FileNotFoundError as error:
         raise Unavailable(
             f"operator configuration {path} not found",
@@ -152,10 +165,14 @@ def read(path: Path) -> Operator:
         if _is_own_file(path):
             hint = "make your user the owner of the file"
         raise InvalidInput(f"cannot read {path}: permission denied", hint) from error
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, InvalidInput) as error:
         hint = "remove the file and run `kfctl init` as root on a host that runs a coordinator, or copy it from there"
         if _is_own_file(path):
             hint = "remove the file and run `kfctl operator request`"
+        if isinstance(error, InvalidInput):
+            raise InvalidInput(
+                f"cannot parse the configuration: {error.message}", f"{error.hint}; or {hint}"
+            ) from error
         raise InvalidInput(f"cannot parse {path}: {error}", hint) from error
 
 

@@ -162,6 +162,11 @@ def taint(config: Path, *, host: str, taints: tuple[str, ...], timeout: float, d
 @click.option("--no-drain", is_flag=True, help="Stop the pods on HOST without evicting them first.")
 @click.option("--force", is_flag=True, help="Skip the safety checks that are listed above.")
 @click.option(
+    "--abandon-volumes",
+    is_flag=True,
+    help="Remove HOST even if it is the only node of a bound PersistentVolume. Neither --yes nor --force covers that.",
+)
+@click.option(
     "--replace-with",
     "successor",
     default="",
@@ -177,6 +182,7 @@ def remove(
     host: str,
     no_drain: bool,
     force: bool,
+    abandon_volumes: bool,
     successor: str,
     yes: bool,
     drain: DrainSettings,
@@ -189,7 +195,8 @@ def remove(
     The command evicts the pods on HOST, removes its etcd member, deletes its Node object, and removes the components
     and files that Kubefort set up on it. The host can join again, and gets back the labels and taints set with kfctl.
     Before it asks for confirmation, it lists the pods with emptyDir volumes, the workloads that would have no ready
-    pod, and the PersistentVolumes that no other node can use.
+    pod, and the PersistentVolumes that no other node can use. If one of those is bound to a claim, the command needs
+    --abandon-volumes.
 
     Warning: all containers and pod data on the host are deleted. Its etcd data is kept in /var/lib/etcd/member.reset-*.
     With --no-drain, you can also remove the last control-plane host, which destroys the cluster.
@@ -224,7 +231,9 @@ def remove(
         raise click.UsageError("--replace-with cannot be used with --force")
     # A host that is being replaced has failed, so its pods cannot be evicted.
     skips_drain = no_drain or bool(successor)
-    arguments = ResetArguments(host, force=force, drain=None if skips_drain else drain, successor=successor)
+    arguments = ResetArguments(
+        host, force=force, drain=None if skips_drain else drain, successor=successor, abandon_volumes=abandon_volumes
+    )
     if dry_run:
         _perform(config, "reset", arguments, timeout, output, dry_run=dry_run)
     else:

@@ -3,6 +3,8 @@
 from pathlib import Path
 
 import click
+from kubefort.errors import KubefortError
+lazy from kubefort.v1.control_pb2 import RevokeOperatorResponse, SetOperatorRoleResponse
 
 from kfctl.cli.options import SKIP_PROMPT, Output, confirm, mutating, output_option
 lazy from kfctl.actions.access import operators
@@ -10,6 +12,10 @@ lazy from kfctl.api.client import call
 lazy from kfctl.output.formatting import columns, echo_json, print_result
 
 ROLES = ["viewer", "operator", "admin"]
+NOT_REVOKED = (
+    "Note: these kubeconfigs keep working until they expire or you run `kfctl certs rotate ca`: copies of admin.conf, "
+    "those from Kubefort 0.1.0, and those from `kfctl kubeconfig --user`."
+)
 _FILE = click.Path(path_type=Path, dir_okay=False)
 _force_option = click.option("--force", is_flag=True, help="Continue even if no admin remains.")
 
@@ -109,10 +115,18 @@ def create(config: Path, *, name: str, role: str, csr: Path, dry_run: bool, outp
 
 @command.command()
 @click.argument("file", type=_FILE)
+@click.option(
+    "--address",
+    "addresses",
+    multiple=True,
+    metavar="HOST[:PORT]",
+    help="Address at which this machine reaches a coordinator, instead of the hosts' own. Repeat it with the IP "
+    "address of each control-plane host. The default port is 7444.",
+)
 @mutating()
 @output_option
 @click.pass_obj
-def accept(config: Path, *, file: Path, dry_run: bool, output: Output) -> None:
+def accept(config: Path, *, file: Path, addresses: tuple[str, ...], dry_run: bool, output: Output) -> None:
     """Set up kfctl with the certificate that an admin issued.
 
     FILE is the output of `kfctl operator create`. Run this command where you ran `kfctl operator request`, with the
@@ -122,8 +136,10 @@ def accept(config: Path, *, file: Path, dry_run: bool, output: Output) -> None:
     Examples:
       # Start using the certificate
       kfctl operator accept alice.json
+      # Reach the hosts by their public addresses
+      kfctl operator accept alice.json --address 203.0.113.1 --address 203.0.113.2 --address 203.0.113.3
     """
-    name = operators.accept(config, file, dry_run=dry_run)
+    name = operators.accept(config, file, addresses, dry_run=dry_run)
     if dry_run:
         print_result(output, f"would write {config} for {name}", "dry-run", operator=name)
     else:
@@ -141,16 +157,18 @@ def set_role(config: Path, *, name: str, role: str, force: bool, dry_run: bool, 
     """Change the role of an operator.
 
     ROLE is viewer, operator or admin. The change takes effect immediately. Lowering a role deletes the join tokens that
-    the operator created.
+    the operator created, and ends the access of its kubeconfigs like `kfctl operator revoke`.
 
     \b
     Examples:
       # Make an operator read-only
       kfctl operator set-role alice viewer
     """
-    tokens = call(config, lambda client: client.set_operator_role(name, role, force=force, dry_run=dry_run))
+    response = call(config, lambda client: client.set_operator_role(name, role, force=force, dry_run=dry_run))
+    tokens = list(response.deleted_tokens)
     verb = "would give" if dry_run else "gave"
     text = f"{verb} {name} the role {role}{_deleted_tokens_clause(tokens, dry_run=dry_run)}"
+    _require_access_ended(response, text)
     print_result(output, text, "dry-run" if dry_run else "changed", operator=name, role=role, deletedTokens=tokens)
 
 
@@ -161,10 +179,14 @@ def set_role(config: Path, *, name: str, role: str, force: bool, dry_run: bool, 
 @output_option
 @click.pass_obj
 def revoke(config: Path, *, name: str, force: bool, yes: bool, dry_run: bool, output: Output) -> None:
-    """Revoke the client certificates and join tokens of an operator.
+    """Revoke the client certificates, kubeconfigs and join tokens of an operator.
 
-    Every copy of that operator's kfctl.json stops working. Kubeconfig files are not affected. To regain access, run
-    `kfctl init` as root on a coordinator's host. It writes a new kfctl.json and does not change the cluster.
+    Every copy of that operator's kfctl.json stops working, and its kubeconfigs lose their rights for good. If they may
+    still work, as while the Kubernetes API is down, the command says why and exits with code 1. Copies of admin.conf,
+    and kubeconfigs from Kubefort 0.1.0 or for a --user, work until they expire or the CA is rotated.
+
+    To regain access, run `kfctl init` as root on a coordinator's host. It writes a new kfctl.json and does not change
+    the cluster.
 
     \b
     Examples:
@@ -172,14 +194,22 @@ def revoke(config: Path, *, name: str, force: bool, yes: bool, dry_run: bool, ou
       kfctl operator revoke admin@laptop
     """
     if not dry_run and not yes:
-        confirm(f"Revoke operator {name}? Every copy of its kfctl.json will stop working.")
+        confirm(f"Revoke operator {name}? Every copy of its kfctl.json and its kubeconfigs will stop working.")
     response = call(config, lambda client: client.revoke_operator(name, force=force, dry_run=dry_run))
     if created := ", ".join(response.created_operators):
         click.echo(f"warning: the operators that {name} created keep their access: {created}", err=True)
     tokens = list(response.deleted_tokens)
     verb = "would revoke" if dry_run else "revoked operator"
     text = f"{verb} {name}{_deleted_tokens_clause(tokens, dry_run=dry_run)}"
+    click.echo(NOT_REVOKED, err=True)
+    _require_access_ended(response, text)
     print_result(output, text, "dry-run" if dry_run else "revoked", operator=name, deletedTokens=tokens)
+
+
+def _require_access_ended(response: RevokeOperatorResponse | SetOperatorRoleResponse, done: str) -> None:
+    """Raise KubefortError if the operator's kubeconfigs may still work. `done` says what has happened anyway."""
+    if response.HasField("remaining_access"):
+        raise KubefortError(f"{done}, but {response.remaining_access.message}", response.remaining_access.hint)
 
 
 def _deleted_tokens_clause(tokens: list[str], *, dry_run: bool) -> str:

@@ -30,6 +30,7 @@ HOST_ADDRESS = "${KUBEFORT_HOST_ADDRESS}"
 """Stands for each host's own address in the flags of a control-plane component."""
 LISTEN_FLAGS = ("bind-address", "listen-client-urls", "listen-metrics-urls", "listen-peer-urls")
 _ENABLE_PLUGINS = "enable-admission-plugins"
+_NODE_RESTRICTION = "NodeRestriction"
 
 API_SERVER_SHUTDOWN = {
     "shutdown-delay-duration": "3s",
@@ -148,16 +149,21 @@ def combine(
     """
     excluded = {flag for pair in conflicts(component, extra, defaults) for flag in pair}
     flags: dict[str, FlagValue] = {name: value for name, value in defaults.items() if name not in excluded}
-    # The default enables a single plugin. The API server exits if a plugin is both enabled and disabled.
-    if flags.get(_ENABLE_PLUGINS) in items(extra.get("disable-admission-plugins")):
-        del flags[_ENABLE_PLUGINS]
-    own_plugin = flags.get(_ENABLE_PLUGINS)
+    # The API server exits if a plugin is both enabled and disabled.
+    disabled_plugins = items(extra.get("disable-admission-plugins"))
+    own_plugins = [plugin for plugin in items(flags.get(_ENABLE_PLUGINS)) if plugin not in disabled_plugins]
+    if own_plugins:
+        flags[_ENABLE_PLUGINS] = ",".join(own_plugins)
+    else:
+        flags.pop(_ENABLE_PLUGINS, None)
     flags.update(extra)
 
     plugins = flag_values(extra.get(_ENABLE_PLUGINS))
-    lacks_own_plugin = bool(plugins) and own_plugin not in items(plugins)
-    if own_plugin and lacks_own_plugin and defaults_version >= ADMISSION_PLUGINS_ADD_UP:
-        flags[_ENABLE_PLUGINS] = ",".join((*flag_values(own_plugin), *items(plugins)))
+    missing_plugins = [plugin for plugin in own_plugins if plugin not in items(plugins)]
+    if defaults_version < ADMISSION_PLUGINS_ADD_UP and _NODE_RESTRICTION in missing_plugins:
+        missing_plugins.remove(_NODE_RESTRICTION)
+    if plugins and missing_plugins:
+        flags[_ENABLE_PLUGINS] = ",".join((*missing_plugins, *items(plugins)))
     # The operator removes a flag by giving it no value.
     return {name: value for name, value in flags.items() if flag_values(value)}
 
@@ -281,13 +287,26 @@ def _etcd_flags(name: str, address: str) -> dict[str, str]:
     }
 
 
+def _own_admission_plugins(cluster: Cluster) -> str:
+    return f"{_NODE_RESTRICTION},DenyServiceExternalIPs" if cluster.deny_external_ips else _NODE_RESTRICTION
+
+
+def admission_flags(cluster: Cluster) -> dict[str, FlagValue]:
+    """Return the flag with which an API server that kubeadm sets up also denies external IPs, if the cluster does."""
+    if not cluster.deny_external_ips:
+        return {}
+    defaults = {_ENABLE_PLUGINS: _own_admission_plugins(cluster)}
+    flags = combine("kube-apiserver", defaults, cluster.component("kube-apiserver").extra_args)
+    return {_ENABLE_PLUGINS: flags.get(_ENABLE_PLUGINS)}
+
+
 def _api_server_flags(cluster: Cluster, address: str) -> dict[str, str]:
     return {
         "advertise-address": address,
         "allow-privileged": "true",
         "authorization-mode": "Node,RBAC",
         "client-ca-file": f"{PKI}/ca.crt",
-        "enable-admission-plugins": "NodeRestriction",
+        _ENABLE_PLUGINS: _own_admission_plugins(cluster),
         "enable-bootstrap-token-auth": "true",
         "etcd-cafile": f"{PKI}/etcd/ca.crt",
         "etcd-certfile": f"{PKI}/apiserver-etcd-client.crt",

@@ -11,6 +11,15 @@ ROLES: tuple[OperatorRole, ...] = get_args(OperatorRole)
 TOKEN_LIFETIME_S = 24 * 3600.0
 """The default lifetime of a join token."""
 
+INIT_CONTROL_PLANE_TOKEN_LIFETIME_S = 2 * 3600.0
+"""The lifetime of the control-plane tokens that `kfctl init` prints unasked. Such a token gets the cluster's keys."""
+
+OPERATOR_USER_PREFIX = "kubefort:operator:"
+"""Begins the Kubernetes user name in the kubeconfig of an operator."""
+
+OPERATORS_BINDING = "kubefort:operators"
+"""The ClusterRoleBinding that gives those users the role cluster-admin."""
+
 USER_LIFETIME_S = 8 * 3600.0
 """The default lifetime of the certificate in a user's kubeconfig."""
 

@@ -131,6 +131,7 @@ SAMPLES: dict[str, Any] = {
     "trustedKeys": [KEY],
     "profile": "cis",
     "profiling": True,
+    "denyExternalIPs": False,
     "addons": [
         {"name": "a", "manifests": ["secret.yaml"], "namespace": "a", "wait": False, "timeoutSeconds": 7},
         {"name": "local", "chart": {"path": "chart.tgz"}, "images": ["example.org/web:1"]},

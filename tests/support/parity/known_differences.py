@@ -27,10 +27,12 @@ _RESTARTED = {
 
 _COREDNS = "object Deployment coredns"
 _PROFILING = "profiles reveal the internals of a process, and taking one slows it down"
+_EXTERNAL_IPS = "with externalIPs, the author of any Service could take the traffic of another"
 _ENCRYPTED = "Secrets are encrypted in etcd"
 _KUBEADM_CONFIG = ("object ConfigMap kubeadm-config", "/data/ClusterConfiguration")
 _HARDENED = {
     **{(component, "/container/args/profiling"): _PROFILING for component in CONTROL_PLANE_COMPONENTS[1:]},
+    ("kube-apiserver", "/container/args/enable-admission-plugins"): _EXTERNAL_IPS,
     ("kube-apiserver", "/container/args/encryption-provider-config"): _ENCRYPTED,
     ("kube-apiserver", "/container/volumeMounts/encryption"): _ENCRYPTED,
     ("kube-apiserver", "/spec/volumes/encryption"): _ENCRYPTED,
@@ -91,6 +93,7 @@ BY_MINOR: dict[tuple[str, str], tuple[int, int, str]] = {
         (_KUBEADM_CONFIG[0], f"{_KUBEADM_CONFIG[1]}/apiServer{path}"): (first, last, "kubeadm must keep these flags")
         for path, first, last in (
             ("/extraArgs/encryption-provider-config", 29, 29),
+            ("/extraArgs/enable-admission-plugins", 29, 29),
             ("/extraArgs/profiling", 29, 29),
             ("/extraArgs", 30, 30),
             ("/extraVolumes", 29, 30),

@@ -3,6 +3,7 @@
 import grp
 import json
 import os
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,8 +42,8 @@ async def setup(config: Path, directory: Path, name: str, group: str, *, dry_run
     """
     gid = _group_id(group)
     viewer_config = directory / CONFIG
-    is_new = not os.path.exists(viewer_config)
     try:
+        is_new = not file_status.exists(viewer_config)
         if is_new:
             await _create_viewer(config, directory, name, dry_run=dry_run)
         # A dry run uses a plain client, which renews no certificate, unlike `connect`.
@@ -104,7 +105,7 @@ def scrape_config(directory: Path) -> str:
 async def _create_viewer(config: Path, directory: Path, name: str, *, dry_run: bool) -> None:
     """Create an operator with the role viewer, and save its credentials in `directory`."""
     for file in (CLIENT, CA, TARGETS):
-        if os.path.lexists(directory / file):
+        if file_status.exists(directory / file) or file_status.is_symlink(directory / file):
             raise Refused(f"{directory / file} already exists, and there is no {CONFIG}", "choose an empty directory")
     key = identity.new_key()
     csr = identity.new_csr(key, name)
@@ -165,4 +166,5 @@ def _group_id(group: str) -> int | None:
 
 
 def _start_over_hint(directory: Path, name: str) -> str:
-    return f"remove {directory}, run `kfctl operator revoke {name}` if it is listed, and run this command again"
+    revoke = shlex.join(("kfctl", "operator", "revoke", name))
+    return f"remove {directory}, run `{revoke}` if it is listed, and run this command again"

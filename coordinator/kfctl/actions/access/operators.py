@@ -1,17 +1,20 @@
 """Give a new operator access. The private key is created on that operator's machine and never leaves it."""
 
-import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model import document
 from kubefort.pki import identity
 from kubefort.pki.ca import load_csr
-from kubefort.system import file_status, files
+from kubefort.system import file_status, files, user_files
 
+from kfctl.actions.access import addresses
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kfctl.cli import contexts
+
+_OTHER_DIRECTORY_HINT = "set XDG_CONFIG_HOME to a directory that you can write to, or KUBEFORT_CONFIG to a file in one"
 
 
 class Grant(document.Document, frozen=True):
@@ -31,8 +34,8 @@ def request(config: Path, *, dry_run: bool) -> str:
     """Return a CSR, and create its key unless an earlier request did. Raises Refused if `config` exists."""
     _require_absent(config)
     path = key_file(config)
-    if os.path.exists(path):
-        return identity.new_csr(_read(path), "operator")
+    if _is_taken(path):
+        return identity.new_csr(user_files.read_text(path), "operator")
     key = identity.new_key()
     if not dry_run:
         try:
@@ -40,27 +43,30 @@ def request(config: Path, *, dry_run: bool) -> str:
                 files.make_directory(path.parent, 0o700)
             files.write(path, key, 0o600)
         except OSError as error:
-            hint = "set XDG_CONFIG_HOME to a directory that you can write to, or KUBEFORT_CONFIG to a file in one"
-            raise InvalidInput(f"cannot write {path}: {error.strerror}", hint) from error
+            raise InvalidInput(f"cannot write {path}: {error.strerror}", _OTHER_DIRECTORY_HINT) from error
     return identity.new_csr(key, "operator")
 
 
 async def create(client: Client, name: str, role: str, csr: Path, *, dry_run: bool) -> Grant:
     """Create an operator for the key in the file `csr`. With `dry_run`, the grant has no certificate."""
-    certificate = await client.create_operator(name, role, _read(csr), dry_run=dry_run)
+    certificate = await client.create_operator(name, role, user_files.read_text(csr), dry_run=dry_run)
     return Grant(client.address, certificate, client.operator.identity.ca)
 
 
-def accept(config: Path, grant_file: Path, *, dry_run: bool) -> str:
-    """Write `config` from a grant and the requested key, and return the operator's name."""
+def accept(config: Path, grant_file: Path, coordinators: Sequence[str] = (), *, dry_run: bool) -> str:
+    """Write `config` from a grant and the requested key, and return the operator's name.
+
+    `coordinators` are the values of --address. If there are any, they replace the address in the grant.
+    """
     _require_absent(config)
-    grant = document.decode(_read(grant_file), Grant, str(grant_file))
+    grant = document.decode(user_files.read_text(grant_file), Grant, str(grant_file))
+    address = addresses.of_coordinators(coordinators) if coordinators else grant.address
     key_path = key_file(config)
-    if not os.path.exists(key_path):
+    if not file_status.exists(key_path):
         raise Refused(
             f"the private key {key_path} does not exist", "run `kfctl operator request` on this machine first"
         )
-    key = _read(key_path)
+    key = user_files.read_text(key_path)
     own_public_key_hash = identity.public_key_hash(load_csr(identity.new_csr(key, "")))
     if identity.certificate_hash(grant.certificate) != own_public_key_hash:
         raise Refused(
@@ -69,19 +75,20 @@ def accept(config: Path, grant_file: Path, *, dry_run: bool) -> str:
         )
     operator = identity.Identity(key, grant.certificate, grant.ca)
     if not dry_run:
-        credentials.save(config.absolute(), credentials.admitted(grant.address, operator))
+        credentials.save(config.absolute(), credentials.admitted(address, operator))
         files.remove(key_path)
     return operator.common_name
 
 
 def _require_absent(config: Path) -> None:
-    if os.path.lexists(config):
+    if _is_taken(config):
         hint = "for another cluster, pass a new name with --context; to replace these credentials, remove the file"
         raise Refused(f"{config} already exists", hint)
 
 
-def _read(path: Path) -> str:
+def _is_taken(path: Path) -> bool:
+    """Return whether there is a file at `path`, or a link to one that may return. Raises InvalidInput if unknown."""
     try:
-        return path.read_text(errors="replace")
-    except OSError as error:
-        raise InvalidInput(f"cannot read {path}: {error.strerror}") from error
+        return file_status.exists(path) or file_status.is_symlink(path)
+    except PermissionError as error:
+        raise InvalidInput(f"cannot access {path}: {error.strerror}", _OTHER_DIRECTORY_HINT) from error

@@ -154,9 +154,10 @@ def cluster_file(state: KubeadmState) -> Object:
     }
     # Leave out what is empty or false, so that the file has only what the cluster uses.
     document = {key: value for key, value in document.items() if value}
-    # These two are kubeadm's defaults. If the cluster has changed them, its flags are in extraArgs.
+    # These are kubeadm's defaults. If the cluster has changed them, its flags are in extraArgs.
     document["encryptionAtRest"] = False
     document["profiling"] = True
+    document["denyExternalIPs"] = False
     return document
 
 

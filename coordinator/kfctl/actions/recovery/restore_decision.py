@@ -533,7 +533,8 @@ def _snapshot_hint(facts: FactsFromCoordinator) -> str:
     if not facts.newest_snapshot:
         return "import a snapshot or a backup with `kfctl etcd snapshot add FILE NAME`, then add --snapshot NAME"
     newest = shlex.quote(facts.newest_snapshot)
-    return f"to return to the newest snapshot, add --snapshot {newest}; `kfctl etcd snapshot list` shows the others"
+    quoted = shlex.quote(newest)
+    return f"to return to the newest snapshot, add --snapshot {quoted}; `kfctl etcd snapshot list` shows the others"
 
 
 def _unexpected_data_refusal(facts: FactsFromCoordinator, problem: str) -> RestoreRefusal:

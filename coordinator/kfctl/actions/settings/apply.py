@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import json
+import shlex
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -189,7 +190,8 @@ async def _read_and_parse(client: Client, file: Path) -> tuple[bytes, loader.Res
     content = loader.read(file)
     overview = await client.overview(NO_HOSTS)
     if overview.redacted:
-        raise Refused(f"cannot apply {file}: you need the role admin", f"to preview it, run `kfctl plan -f {file}`")
+        hint = f"to preview it, run `kfctl plan -f {shlex.quote(str(file))}`"
+        raise Refused(f"cannot apply {file}: you need the role admin", hint)
     explicit = loader.explicit_settings(content, str(file))
     if overview.cluster is None:
         parsed, warnings = loader.parse(content, str(file))

@@ -1,6 +1,7 @@
 """The steps of `kfctl config edit`."""
 
 import os
+import shlex
 import shutil
 import tempfile
 from collections.abc import Callable
@@ -47,4 +48,5 @@ def edit(config: Path, output: Output, apply_file: Callable[[Path, Output], bool
         if is_applied:
             shutil.rmtree(file.parent)
         else:
-            click.echo(f"Your changes are kept in {file}. To apply them, run `kfctl apply -f {file}`.", err=True)
+            command = shlex.join(("kfctl", "apply", "-f", str(file)))
+            click.echo(f"Your changes are kept in {file}. To apply them, run `{command}`.", err=True)

@@ -11,10 +11,9 @@ import kubefort
 import msgspec
 from kubefort.config.validation import check_host_name
 from kubefort.errors import InvalidInput, Refused, Unavailable
-from kubefort.kubeadm.certificates import certificate
 from kubefort.kubeadm.run_modes import require_run_mode
 from kubefort.model import document
-from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S
+from kubefort.model.access import TOKEN_LIFETIME_S, USER_LIFETIME_S, OperatorRole
 from kubefort.model.hosts import support
 from kubefort.model.hosts.log import LogQuery
 from kubefort.model.operations.operation import OperationState
@@ -27,13 +26,12 @@ from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
 from kubefort_coordinator.core import feature, hooks
-from kubefort_coordinator.core.api import bundle_admission
+from kubefort_coordinator.core.api import bundle_admission, operator_binding
 from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.checks import clocks, replication
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.render import node_of
 from kubefort_coordinator.core.engine import node_zones, planner
 from kubefort_coordinator.core.engine.operation import with_live_warnings
 from kubefort_coordinator.core.engine.progress import differences
@@ -73,6 +71,8 @@ class Control(ControlServiceServicer):
                 id="", kind=kind.name, title=kind.title(arguments), status="succeeded", phases=()
             )
             return wire.StartOperationResponse(operation=document.encode(unchanged))
+        if not request.dry_run:
+            await kind.admission.require_consent(arguments, self._coordinator)
         await node_zones.refresh_for(arguments, self._coordinator)
         operator = f"operator/{CALLER.get().name}"
         state = await off_loop.run(
@@ -261,27 +261,30 @@ class Control(ControlServiceServicer):
         control_planes = coordinator.hosts.control_planes()
         if not control_planes or not cluster.endpoint:
             raise Refused("the cluster has no control plane yet", "wait for `kfctl init` to finish")
-        # A request that names neither a user nor a group gets the identity of admin.conf.
-        if request.HasField("user") or request.groups:
-            users.check(request.user, request.groups)
-            user = request.user
-            groups = tuple(dict.fromkeys(request.groups))
-            default_lifetime_s = USER_LIFETIME_S
-        elif admin := certificate("admin.conf", cluster, node_of(cluster, control_planes[0])):
-            user = admin.common_name
-            groups = admin.organizations
+        operator = coordinator.records.operator(CALLER.get().name)
+        if operator is None:
+            raise Refused("cannot issue a kubeconfig: you have been revoked")
+        is_for_operator = not request.HasField("user") and not request.groups
+        if is_for_operator:
+            user = operator.kubernetes_user or operators.new_kubernetes_user(operator.name)
             default_lifetime_s = CERTIFICATE_LIFETIME.total_seconds()
         else:
-            raise Refused("cannot issue a kubeconfig: no certificate is defined for admin.conf")
+            users.check(request.user, request.groups)
+            user = request.user
+            default_lifetime_s = USER_LIFETIME_S
         clocks.require_undisputed(coordinator, "issue a kubeconfig")
         ca = coordinator.credentials.ca("kubernetes")
         lifetime = users.lifetime(request.lifetime_s or default_lifetime_s, ca)
-        return wire.IssueKubeconfigResponse(
-            certificate=ca.sign(request.csr, user, groups, lifetime=lifetime),
+        response = wire.IssueKubeconfigResponse(
+            certificate=ca.sign(request.csr, user, tuple(dict.fromkeys(request.groups)), lifetime=lifetime),
             ca=ca.certificate,
             server=f"https://{cluster.endpoint}",
             cluster_name=cluster.name,
         )
+        if is_for_operator:
+            coordinator.records.put_operator(msgspec.structs.replace(operator, kubernetes_user=user))
+            response.not_bound = await operator_binding.not_reconciled(coordinator) or ""
+        return response
 
     async def AddBundle(self, request: wire.AddBundleRequest, context: Any) -> wire.AddBundleResponse:
         manifest = await bundle_admission.add(
@@ -353,22 +356,44 @@ class Control(ControlServiceServicer):
         return wire.CreateOperatorResponse(certificate=certificate)
 
     async def SetOperatorRole(self, request: wire.SetOperatorRoleRequest, context: Any) -> wire.SetOperatorRoleResponse:
-        records = self._coordinator.records
         role = operators.parse_role(request.role)
-        tokens = operators.set_role(records, request.name, role, force=request.force, dry_run=request.dry_run)
-        if not request.dry_run:
-            message = f"{CALLER.get().name} gave {request.name} the role {role}"
-            self._coordinator.events.record("", "OperatorRoleChanged", message)
-        return wire.SetOperatorRoleResponse(deleted_tokens=tokens)
+        tokens, remaining = await self._change_operator(request, role)
+        return wire.SetOperatorRoleResponse(deleted_tokens=tokens, remaining_access=remaining)
 
     async def RevokeOperator(self, request: wire.RevokeOperatorRequest, context: Any) -> wire.RevokeOperatorResponse:
         records = self._coordinator.records
-        tokens = operators.set_role(records, request.name, role=None, force=request.force, dry_run=request.dry_run)
-        if not request.dry_run:
-            message = f"{CALLER.get().name} revoked {request.name}"
-            self._coordinator.events.record("", "OperatorRevoked", message, warning=True)
+        tokens, remaining = await self._change_operator(request, role=None)
         created = [operator.name for operator in records.operators() if operator.created_by == request.name]
-        return wire.RevokeOperatorResponse(deleted_tokens=tokens, created_operators=created)
+        return wire.RevokeOperatorResponse(deleted_tokens=tokens, created_operators=created, remaining_access=remaining)
+
+    async def _change_operator(
+        self, request: wire.SetOperatorRoleRequest | wire.RevokeOperatorRequest, role: OperatorRole | None
+    ) -> tuple[list[str], wire.RemainingAccess | None]:
+        """Give an operator a role, or revoke it for None. Return the deleted tokens, and what access has not ended."""
+        coordinator = self._coordinator
+        name = request.name
+        caller = CALLER.get().name
+        tokens = operators.set_role(coordinator.records, name, role, force=request.force, dry_run=True)
+        operator = coordinator.records.operator(name)
+        if request.dry_run or operator is None:
+            return tokens, None
+
+        loses_kubeconfigs = bool(operator.kubernetes_user) and role != "admin"
+        remaining = None
+        if loses_kubeconfigs and name == caller:
+            # A call is cancelled when its caller loses the role, so it could not wait for the API afterwards.
+            coordinator.records.put_operator(msgspec.structs.replace(operator, kubernetes_user=""))
+            remaining = await operator_binding.withdraw(coordinator, operator.kubernetes_user)
+        tokens = operators.set_role(coordinator.records, name, role, force=request.force, dry_run=False)
+        if role is None:
+            coordinator.events.record("", "OperatorRevoked", f"{caller} revoked {name}", warning=True)
+        else:
+            coordinator.events.record("", "OperatorRoleChanged", f"{caller} gave {name} the role {role}")
+        if loses_kubeconfigs and name != caller:
+            remaining = await operator_binding.withdraw(coordinator, operator.kubernetes_user)
+        if remaining is None:
+            return tokens, None
+        return tokens, wire.RemainingAccess(message=remaining.message, hint=remaining.hint)
 
     async def ReadAudit(self, request: wire.ReadAuditRequest, context: Any) -> wire.ReadAuditResponse:
         if request.limit < 0:

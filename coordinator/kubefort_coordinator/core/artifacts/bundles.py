@@ -3,6 +3,7 @@
 import dataclasses
 import errno
 import os
+import shlex
 import shutil
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -129,7 +130,7 @@ class Bundles:
                     raise disk_full_error(
                         self._directory, f"no space left in {self._directory} for the bundle {source}"
                     ) from error
-                hint = f"check the bundle with `kfctl verify {source}`"
+                hint = f"check the bundle with `kfctl verify {shlex.quote(str(source))}`"
                 raise KubefortError(f"cannot copy the bundle {source}: {error}", hint) from error
             finally:
                 shutil.rmtree(staged, ignore_errors=True)

@@ -17,6 +17,7 @@ from kubefort_coordinator.core.api.authorization import AuthorizationInterceptor
 from kubefort_coordinator.core.api.control import Control
 from kubefort_coordinator.core.api.enrolment import Enrolment
 from kubefort_coordinator.core.api.fleet import Fleet
+from kubefort_coordinator.core.api.operator_binding import OperatorBinding
 from kubefort_coordinator.core.api.transport.limits import KIB, MIB, Limits
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon import scheduler
@@ -91,7 +92,7 @@ class Reissuer(Controller):
         await self._coordinator.changed.wait(self._changes_seen)
 
 
-CONTROLLERS: tuple[type[Controller], ...] = (Reissuer, scheduler.Scheduler, cordon.Cordons)
+CONTROLLERS: tuple[type[Controller], ...] = (Reissuer, scheduler.Scheduler, cordon.Cordons, OperatorBinding)
 """The controllers of the core."""
 
 

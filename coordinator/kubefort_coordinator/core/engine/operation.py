@@ -41,6 +41,10 @@ async def _never_satisfied(arguments: Document, coordinator: Coordinator) -> boo
     return False
 
 
+async def _needs_no_consent(arguments: Document, coordinator: Coordinator) -> None:
+    return None
+
+
 async def _nothing_to_report(arguments: Document, coordinator: Coordinator) -> tuple[str, ...]:
     return ()
 
@@ -49,11 +53,12 @@ async def _nothing_to_report(arguments: Document, coordinator: Coordinator) -> t
 class Admission[A: Document]:
     """Decides whether a request starts an operation. The members are called in this order.
 
-    The first two may query the cluster, and are called only for an operator's request. The others change nothing.
+    The first three may query the cluster, and are called only for an operator's request. The others change nothing.
 
     Attributes:
         refresh_state: Brings what the coordinator knows about the cluster up to date.
         is_satisfied_live: Does the part of `check` and `is_satisfied` that requires a query.
+        require_consent: Raises if the request lacks a flag for what it would lose. A dry run skips it.
         resolve: Returns the arguments to journal, with the hosts and their order filled in.
         check: Raises if the operation must not start. For slow work, see util.off_loop.
         is_satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
@@ -61,6 +66,7 @@ class Admission[A: Document]:
 
     refresh_state: Callable[[Coordinator], Awaitable[None]] = _refresh_nothing
     is_satisfied_live: Callable[[A, Coordinator], Awaitable[bool]] = _never_satisfied
+    require_consent: Callable[[A, Coordinator], Awaitable[None]] = _needs_no_consent
     resolve: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
     check: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
     is_satisfied: Callable[[A, Coordinator], bool] = lambda arguments, coordinator: False

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import msgspec
 from kubefort.config.validation import check_host_name
@@ -11,7 +11,7 @@ from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.kubeadm.upgrades import require_workload_patterns
 from kubefort.model.operations.operation import DrainSettings, Loss, ResetArguments
 from kubefort.model.settings.cluster import CONTROL_PLANE
-from kubefort.model.text import first_lines
+from kubefort.model.text import first_lines, format_names
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core import feature, hooks
@@ -57,7 +57,7 @@ FORCE_HINT = (
 LAST_SPEC_S = 1.0
 """Seconds for which a forced reset waits for the host to confirm that it will clean up."""
 VOLUMES_S = 10.0
-"""Seconds for which a plan reads the PersistentVolumes."""
+"""Seconds for which a request reads the PersistentVolumes."""
 LABELS_KEPT = 5000
 """The number of removed hosts whose labels and taints are kept: enough for all nodes of the largest cluster."""
 
@@ -521,7 +521,7 @@ def warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str, 
 async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> tuple[str | Loss, ...]:
     """Return what would hold up the host's drain, and what the cluster loses with the host."""
     name = arguments.host
-    of_removal: list[str | Loss] = list(await _lost_volumes(name, coordinator))
+    of_removal = await _lost_volumes(arguments, coordinator)
     if _cluster_remains(name, coordinator):
         of_removal += await writes.plan_warnings(coordinator, [_node_deletion(name)])
     if _is_endpoint(coordinator.records.require_host(name), coordinator):
@@ -536,16 +536,61 @@ async def live_warnings(arguments: ResetArguments, coordinator: Coordinator) -> 
     return (*of_drain, *of_removal)
 
 
-async def _lost_volumes(name: str, coordinator: Coordinator) -> tuple[Loss, ...]:
-    """Return a loss for each volume that only this host can use, or one loss that says why that cannot be checked."""
-    if not coordinator.records.require_host(name).joined:
-        return ()
+class _LocalVolumes(NamedTuple):
+    """The volumes that only one host can use. If they cannot be listed, `unchecked` says so, and why."""
+
+    listed: Sequence[volumes.LocalVolume] = ()
+    unchecked: str | None = None
+
+
+async def _local_volumes(name: str, coordinator: Coordinator) -> _LocalVolumes:
+    host = coordinator.records.host(name)
+    if host is None or not host.joined:
+        return _LocalVolumes()
     try:
-        descriptions = await within(VOLUMES_S, volumes.only_on(coordinator.kubernetes(), name))
+        lookup = volumes.only_on(coordinator.kubernetes(), name, _hosts_in_reset(coordinator))
+        return _LocalVolumes(await within(VOLUMES_S, lookup))
     except (KubefortError, TimeoutError) as error:
         reason = error.message if isinstance(error, KubefortError) else "no answer in time"
-        return (Loss("unchecked", f"cannot check which volumes only {name} can use: {reason}"),)
-    return tuple(Loss("local-volume", line) for line in first_lines(descriptions))
+        return _LocalVolumes(unchecked=f"cannot check which volumes only {name} can use: {reason}")
+
+
+def _hosts_in_reset(coordinator: Coordinator) -> set[str]:
+    names: set[str] = set()
+    for operation in coordinator.records.running():
+        if operation.state.kind == "reset":
+            names.update(operation.hosts)
+    return names
+
+
+async def _lost_volumes(arguments: ResetArguments, coordinator: Coordinator) -> list[str | Loss]:
+    """Return a loss for each volume that only the host can use, and a warning if that needs a flag."""
+    local = await _local_volumes(arguments.host, coordinator)
+    if local.unchecked:
+        return [Loss("unchecked", local.unchecked)]
+    descriptions = [volume.description for volume in local.listed]
+    lost: list[str | Loss] = [Loss("local-volume", line) for line in first_lines(descriptions)]
+    if any(volume.is_bound for volume in local.listed) and not arguments.abandon_volumes:
+        lost.append(f"{arguments.host} is the only node of a bound volume, so its removal needs --abandon-volumes")
+    return lost
+
+
+async def require_consent(arguments: ResetArguments, coordinator: Coordinator) -> None:
+    """Raise Refused if the request would give up the only node of a bound volume, and does not say so."""
+    name = arguments.host
+    if arguments.abandon_volumes:
+        return
+    local = await _local_volumes(name, coordinator)
+    # A cluster must be repairable, and its last host removable, while the API is down.
+    if local.unchecked and not arguments.force and _cluster_remains(name, coordinator):
+        raise Refused(local.unchecked, "run `kfctl doctor`; to remove the host anyway, pass --abandon-volumes")
+    bound = [volume.description for volume in local.listed if volume.is_bound]
+    if not bound:
+        return
+    hint = "move the data and delete the claims; or, to give up the data, pass --abandon-volumes"
+    if _is_immediate(arguments):
+        hint += f"; to only take away the host's access, run `kfctl node revoke {name}`"
+    raise Refused(f"cannot remove {name}: it is the only node of {format_names(bound)}", hint)
 
 
 def begin(arguments: ResetArguments, coordinator: Coordinator) -> None:
@@ -558,10 +603,7 @@ def ended(coordinator: Coordinator) -> None:
     """Give a host its access back if its reset has stopped early, for example because etcd would lose quorum."""
     vip.clear_preferences(coordinator)
     forget_stopped_drains(coordinator)
-    hosts_in_reset: set[str] = set()
-    for operation in coordinator.records.running():
-        if operation.state.kind == "reset":
-            hosts_in_reset.update(operation.hosts)
+    hosts_in_reset = _hosts_in_reset(coordinator)
     for host in coordinator.records.hosts():
         if host.leaving and host.name not in hosts_in_reset:
             coordinator.publisher.update_host(host.name, leaving=False)
@@ -601,7 +643,7 @@ OPERATION_TYPE: OperationType[ResetArguments] = OperationType(
     phases=phases,
     hosts=lambda arguments: (arguments.host,),
     needs=concurrency.RESET,
-    admission=Admission(check=check),
+    admission=Admission(require_consent=require_consent, check=check),
     preview=Preview(warnings=warnings, live_warnings=live_warnings),
     lifecycle=Lifecycle(on_begin=begin, on_end=ended),
     resumption=Resumption(risk=resume_risk, revalidate=checked_by_phases),

@@ -1,12 +1,14 @@
 """Create operators, change their roles and revoke them."""
 
 import re
+import secrets
 
 from kubefort.errors import InvalidInput, Refused
-from kubefort.model.access import ROLES, OperatorRole, includes
+from kubefort.model.access import OPERATOR_USER_PREFIX, ROLES, OperatorRole, includes
 from kubefort.model.text import printable
 from msgspec.structs import replace
 
+from kubefort_coordinator.core.pki.users import MAX_NAME
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
 
@@ -38,18 +40,45 @@ def check_new(records: Records, name: str) -> None:
 def add_local_admin(records: Records, name: str, key_hash: str) -> None:
     """Accept a key for root on the coordinator's host. Keys that had a lower role under this name stop working."""
     keys = [key_hash]
+    kubernetes_user = ""
     existing = records.operator(name)
     if existing is not None and existing.role == "admin":
         keys.extend(existing.key_hashes)
+        kubernetes_user = existing.kubernetes_user
     unique_keys = tuple(dict.fromkeys(keys))
-    records.put_operator(OperatorRecord(name, unique_keys[:KEYS_KEPT], "admin", local_key=key_hash))
+    records.put_operator(
+        OperatorRecord(name, unique_keys[:KEYS_KEPT], "admin", local_key=key_hash, kubernetes_user=kubernetes_user)
+    )
+
+
+def new_kubernetes_user(name: str) -> str:
+    """Return a Kubernetes user name for an operator that no certificate has had before.
+
+    It ends in a random number, because a restore would make a counter repeat itself.
+    """
+    suffix = f":{secrets.token_hex(6)}"
+    # The names that root issues on the coordinator's host are not validated.
+    readable_part = OPERATOR_USER_PREFIX + "".join(_NAME.findall(name))
+    return readable_part[: MAX_NAME - len(suffix)] + suffix
+
+
+def kubernetes_admins(records: Records) -> list[str]:
+    """Return the sorted Kubernetes user names of the operators whose kubeconfigs must work.
+
+    A backup brings back revoked operators. Until its restore is confirmed, only root on the coordinator's host counts.
+    """
+    admins = [operator for operator in records.operators() if operator.role == "admin" and operator.kubernetes_user]
+    if records.are_operators_unconfirmed():
+        admins = [operator for operator in admins if operator.local_key]
+    return sorted(operator.kubernetes_user for operator in admins)
 
 
 def set_role(records: Records, name: str, role: OperatorRole | None, *, force: bool, dry_run: bool) -> list[str]:
     """Change an operator's role, or revoke the operator if `role` is None. Return the IDs of the deleted tokens.
 
-    Lowering the role deletes the tokens that the operator created. Raises Refused for an unknown operator, and if no
-    admin would remain. `force` allows that if `kfctl init` can create a new one, which needs a single coordinator.
+    Lowering the role deletes the tokens that the operator created. A former admin who becomes one again does not get
+    the old kubeconfigs back. Raises Refused for an unknown operator, and if no admin would remain. `force` allows that
+    if `kfctl init` can create a new one, which needs a single coordinator.
     """
     operator = records.operator(name)
     if operator is None:
@@ -66,6 +95,8 @@ def set_role(records: Records, name: str, role: OperatorRole | None, *, force: b
             records.delete_token(token_id)
         if role is None:
             records.delete_operator(name)
+        elif role == "admin" and operator.role != "admin":
+            records.put_operator(replace(operator, role=role, kubernetes_user=""))
         else:
             records.put_operator(replace(operator, role=role))
     return token_ids

@@ -47,8 +47,10 @@ class ConfirmOperators(Phase):
 
 
 def operators_with_access(coordinator: Coordinator) -> str:
-    """Return the names and roles of the operators that have a valid key, admins first."""
-    operators = [operator for operator in coordinator.records.operators() if operator.key_hashes]
+    """Return the names and roles of the operators that have a valid key or kubeconfig, admins first."""
+    operators = [
+        operator for operator in coordinator.records.operators() if operator.key_hashes or operator.kubernetes_user
+    ]
     descriptions: list[str] = []
     for role in reversed(ROLES):
         descriptions += [f"{operator.name} ({role})" for operator in operators if operator.role == role]

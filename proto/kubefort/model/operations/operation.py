@@ -380,12 +380,14 @@ class ResetArguments(Document, frozen=True):
         force: Remove it even if it does not respond or etcd would lose quorum.
         drain: How to drain the node first. If None, its pods are not evicted.
         successor: The replacement for a failed host. It inherits the labels and taints when it joins.
+        abandon_volumes: Remove it even if it is the only node of a PersistentVolume that is bound to a claim.
     """
 
     host: str
     force: bool = False
     drain: DrainSettings | None = None
     successor: str = ""
+    abandon_volumes: bool = False
 
 
 class UpgradeArguments(RolloutOptions, frozen=True):

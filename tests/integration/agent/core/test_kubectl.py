@@ -10,14 +10,21 @@ from typing import Any
 
 import pytest
 import yaml
-from kfctl.actions.access.kubeconfig import render
 from kubefort.config import kubectl
 from kubefort.errors import KubefortError
+from kubefort.kubeadm.documents import kubeconfig
 from kubefort.system import files, paths
 from kubefort_agent.core.resources.kubectl import ADMIN, KubectlConfig
 from kubefort_agent.system import Host
 
 from tests.support.agent.binaries import FakeBinaries
+
+
+def render(cluster: str, server: str, ca: str, certificate: str, key: str) -> str:
+    """Return a kubeconfig like admin.conf."""
+    pem = {"ca": ca.encode(), "certificate": certificate.encode(), "key": key.encode()}
+    return yaml.safe_dump(kubeconfig(cluster, server, "kubernetes-admin", **pem), sort_keys=False)
+
 
 UID = 54321
 RESOURCE = KubectlConfig("https://10.0.0.100:6443")

@@ -1,6 +1,7 @@
 """The volumes of a node: those that are attached to it, and those that no other node can use."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 from kubefort.model.document import Object
 from kubefort.model.text import printable
@@ -79,10 +80,18 @@ def _all_claim_names(pod: Object) -> Iterator[str]:
             yield f"{pod['metadata']['name']}-{volume['name']}"
 
 
-async def only_on(kubernetes: KubernetesClient, name: str) -> list[str]:
-    """Describe each PersistentVolume whose data only this node has. Those with a claim come first.
+class LocalVolume(NamedTuple):
+    """A PersistentVolume whose data only one node has. It `is_bound` if its claim has not been deleted."""
 
-    Either only this node satisfies its node affinity, or it is a hostPath that a pod on this node claims.
+    description: str
+    is_bound: bool
+
+
+async def only_on(kubernetes: KubernetesClient, name: str, leaving: Collection[str] = ()) -> list[LocalVolume]:
+    """Return each PersistentVolume whose data only this node has. Those with a claim come first.
+
+    Either only this node satisfies its node affinity, or it is a hostPath that a pod on this node claims. The nodes in
+    `leaving` are being removed, and do not count.
     """
     node = await kubernetes.get("Node", name)
     labels = _labels_of(node) if node else {"kubernetes.io/hostname": name}
@@ -95,23 +104,31 @@ async def only_on(kubernetes: KubernetesClient, name: str) -> list[str]:
             if "hostPath" in volume["spec"]:
                 host_paths.append(volume)
 
-    local_volumes = await _unusable_on_other_nodes(kubernetes, pinned, name)
+    local_volumes = await _unusable_on_other_nodes(kubernetes, pinned, {name, *leaving})
     host_paths = [volume for volume in host_paths if volume not in local_volumes]
     if host_paths:
         claimed_names = await bound_to(kubernetes, await pods_of(kubernetes, name))
         local_volumes += [volume for volume in host_paths if volume["metadata"]["name"] in claimed_names]
 
     claimed_first = sorted(local_volumes, key=lambda volume: "claimRef" not in volume["spec"])
-    return [_describe_volume(volume) for volume in claimed_first]
+    return [LocalVolume(_describe_volume(volume), _is_bound(volume)) for volume in claimed_first]
 
 
-async def _unusable_on_other_nodes(kubernetes: KubernetesClient, volumes: list[Object], node_name: str) -> list[Object]:
-    """Return the volumes whose node affinity no node other than `node_name` satisfies."""
+def _is_bound(volume: Object) -> bool:
+    # A volume keeps its claimRef after the claim is deleted.
+    is_released = (volume.get("status") or {}).get("phase") in ("Released", "Failed")
+    return "claimRef" in volume["spec"] and not is_released
+
+
+async def _unusable_on_other_nodes(
+    kubernetes: KubernetesClient, volumes: list[Object], node_names: Collection[str]
+) -> list[Object]:
+    """Return the volumes whose node affinity no node other than `node_names` satisfies."""
     if not volumes:
         return []
     async for page in kubernetes.pages("Node"):
         for node in page:
-            if node["metadata"]["name"] != node_name:
+            if node["metadata"]["name"] not in node_names:
                 labels = _labels_of(node)
                 volumes = [volume for volume in volumes if not _is_pinned_to(volume, labels)]
     return volumes

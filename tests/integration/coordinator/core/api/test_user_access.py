@@ -103,7 +103,7 @@ async def test_certificate_has_the_rights_of_its_groups_until_it_expires(running
     ) as api:
         shell = Shell(tmp_path, api)
         here = f"--server {api.url} --certificate-authority ca.crt"
-        await shell.run(block("kfctl kubeconfig"))
+        await shell.run(block("kfctl kubeconfig --user"))
         await shell.run("kfctl kubeconfig --user 'Zoë B' --group a --group developers --group a --ttl 5s > zoe.conf")
         user = json.loads(await shell.run(f"{block('alice.conf auth').strip()} {here} -o json"))["status"]["userInfo"]
         assert (user["username"], user["groups"]) == ("alice", ["developers", "system:authenticated"])
@@ -122,7 +122,7 @@ async def test_certificate_has_the_rights_of_its_groups_until_it_expires(running
     entry = [each for each in await audit(world) if each.action == "IssueKubeconfig"][1]
     (zoe,) = yaml.safe_load((tmp_path / "zoe.conf").read_text())["users"]
     issued = identity.load_certificate(base64.b64decode(zoe["user"]["client-certificate-data"]).decode())
-    assert (zoe["name"], entry.user, entry.outcome) == ("Zoë B", "operator/admin", "succeeded")
+    assert (zoe["name"].partition("@")[0], entry.user, entry.outcome) == ("Zoë B", "operator/admin", "succeeded")
     assert entry.details == {
         "subject": "Zoë B",
         "groups": "a,developers",
@@ -144,13 +144,14 @@ async def test_coordinator_checks_names_and_lifetimes(running: Running) -> None:
         entry = (await audit(world))[-1]
         assert (entry.outcome, entry.details) == ("refused", {"subject": "eve", "groups": "system:masters"})
 
-        for fields, names, hours in (
-            ({}, ("kubeadm:cluster-admins", "kubernetes-admin"), 365 * 24),
-            ({"lifetime_s": 7200}, ("kubeadm:cluster-admins", "kubernetes-admin"), 2),
-            ({"user": "alice"}, ("", "alice"), 8),
+        for fields, name, hours in (
+            ({}, "kubefort:operator:admin:[0-9a-f]{12}", 365 * 24),
+            ({"lifetime_s": 7200}, "kubefort:operator:admin:[0-9a-f]{12}", 2),
+            ({"user": "alice"}, "alice", 8),
         ):
             answer = await stub.IssueKubeconfig(IssueKubeconfigRequest(csr=csr, **fields))
-            assert identity.subject_names(identity.load_certificate(answer.certificate)) == names
+            group, user = identity.subject_names(identity.load_certificate(answer.certificate))
+            assert (group, bool(re.fullmatch(name, user))) == ("", True)
             assert round((identity.not_after(answer.certificate) - time.time()) / 3600) == hours
 
         (world.coordinator.directory / "pki/cluster/ca.key").write_text("")  # as with an external CA

@@ -4,12 +4,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 import yaml
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.operations.operation import DrainSettings, ResetArguments
+from kubefort_coordinator.core.clients.kubernetes import volumes
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, KubernetesClient
-from kubefort_coordinator.core.operations.reset import RemoveEtcdMember
+from kubefort_coordinator.core.operations.reset import RemoveEtcdMember, require_consent
 from kubefort_coordinator.core.phases.detach import await_volumes
 
 from tests.lab.artifacts import CURRENT
@@ -68,6 +70,51 @@ async def test_a_removal_names_the_volumes_that_no_other_node_can_use(running: R
             ("local-volume", "PersistentVolume a-spare (no claim)"),
         ]
         assert RemoveEtcdMember.name not in [each.name for each in plan.phases]
+
+
+async def refusal_of(running: Running, arguments: ResetArguments) -> str:
+    with pytest.raises(grpc.aio.AioRpcError) as caught:
+        await running.start("reset", arguments)
+    assert not running.world.coordinator.records.running()
+    return caught.value.details() or ""
+
+
+async def test_the_only_node_of_a_bound_volume_is_removed_only_with_its_own_flag(
+    running: Running, api: KubernetesClient
+) -> None:
+    term = {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": ["w-1"]}]}
+    pinned = {"local": {"path": "/data"}, "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}}}
+    await volume(api, "spare", **pinned)
+    await volume(api, "db", claimRef={"namespace": "shop", "name": "d-0"}, **pinned)
+    for arguments in (
+        ResetArguments("w-1", drain=DrainSettings(confirmed=True, answered=True)),
+        ResetArguments("w-1"),
+        ResetArguments("w-1", force=True),
+        ResetArguments("w-1", successor="w-3"),
+    ):
+        refusal = await refusal_of(running, arguments)
+        assert ("shop/d-0" in refusal, "spare" in refusal, "--abandon-volumes" in refusal) == (True, False, True)
+    assert not running.world.coordinator.records.require_host("w-1").leaving
+    plan = await running.start("reset", ResetArguments("w-1"), dry_run=True)
+    assert any("--abandon-volumes" in warning for warning in plan.warnings)
+
+    await api.request("PATCH", "/api/v1/persistentvolumes/db/status", {"status": {"phase": "Released"}}, MERGE)
+    await require_consent(ResetArguments("w-1"), running.world.coordinator)
+    await api.request("PATCH", "/api/v1/persistentvolumes/db/status", {"status": {"phase": "Bound"}}, MERGE)
+    removal = await running.start("reset", ResetArguments("w-1", abandon_volumes=True))
+    assert (await running.end(removal.id)).status == "succeeded"
+
+
+async def test_volumes_that_cannot_be_listed_stop_all_but_a_forced_removal(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def only_on(*_: object) -> None:
+        raise Unavailable("no API server answers")
+
+    await running.bootstrap()
+    monkeypatch.setattr(volumes, "only_on", only_on)
+    assert "--abandon-volumes" in await refusal_of(running, ResetArguments("w-1"))
+    assert (await running.start("reset", ResetArguments("w-1", force=True))).id
 
 
 async def test_a_removal_names_the_host_paths_that_its_pods_claim(running: Running, api: KubernetesClient) -> None:

@@ -5,9 +5,10 @@ from typing import Any
 
 import msgspec
 import pytest
+from kubefort.config import loader
 from kubefort.config.volumes import default_volumes
 from kubefort.kubeadm.certificates import certificates
-from kubefort.kubeadm.flags import HOST_ADDRESS, combine
+from kubefort.kubeadm.flags import HOST_ADDRESS, combine, default_flags
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS, RUN_MODES
 from kubefort.kubeadm.ports import of_host
 from kubefort.model.hosts.spec import Artifact
@@ -22,7 +23,7 @@ from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
 from msgspec.structs import replace
 
-from tests.support.agent.specs import make_context
+from tests.support.agent.specs import make_cluster, make_context
 
 API, MANAGER = "kube-apiserver", "kube-controller-manager"
 ANY = "0.0.0.0"
@@ -68,6 +69,39 @@ def test_admission_plugins_add_to_the_own_one_unless_it_is_disabled(
 ) -> None:
     extra = {"enable-admission-plugins": enabled, "disable-admission-plugins": disabled}
     assert combine(API, {"enable-admission-plugins": "NodeRestriction"}, extra)["enable-admission-plugins"] == plugins
+
+
+@pytest.mark.parametrize(
+    ("enabled", "disabled", "defaults_version", "plugins"),
+    [
+        ("", "", 2, "NodeRestriction,DenyServiceExternalIPs"),
+        ("A", "", 2, "NodeRestriction,DenyServiceExternalIPs,A"),
+        ("DenyServiceExternalIPs", "", 2, "NodeRestriction,DenyServiceExternalIPs"),
+        ("", "DenyServiceExternalIPs", 2, "NodeRestriction"),
+        ("", "NodeRestriction", 2, "DenyServiceExternalIPs"),
+        ("", "NodeRestriction,DenyServiceExternalIPs", 2, None),
+        ("A", "", 1, "DenyServiceExternalIPs,A"),
+    ],
+)
+def test_external_ips_are_denied_unless_the_plugin_is_disabled(
+    enabled: str, disabled: str, defaults_version: int, plugins: str | None
+) -> None:
+    given = {"enable-admission-plugins": enabled, "disable-admission-plugins": disabled}
+    extra = {flag: value for flag, value in given.items() if value}
+    defaults = default_flags(API, make_cluster(deny_external_ips=True), "cp1", "10.0.0.1")
+    assert combine(API, defaults, extra, defaults_version).get("enable-admission-plugins") == plugins
+
+
+@pytest.mark.parametrize(
+    ("complete", "defaults_version", "denies"), [("true", 1, False), ("false", 2, False), ("true", 2, True)]
+)
+def test_an_older_cluster_denies_external_ips_only_if_its_file_says_so(
+    complete: str, defaults_version: int, denies: bool
+) -> None:
+    content = f"{{apiVersion: kubefort.dev/v1, kind: Cluster, complete: {complete}}}".encode()
+    running = make_cluster()
+    resolved = loader.resolve(content, "cluster.yaml", loader.Running(running, (), defaults_version))
+    assert loader.overlay(running, resolved.file, resolved.written).deny_external_ips is denies
 
 
 def test_repeated_flag_keeps_its_order() -> None:

@@ -36,7 +36,7 @@ from tests.support.kfctl.cli import json_lines
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 from tests.support.kfctl.overviews import HOST as READY
 
-NEW = Cluster("v1.36.2", encryption_at_rest=True, profiling=False)
+NEW = Cluster("v1.36.2", encryption_at_rest=True, profiling=False, deny_external_ips=True)
 CLUSTER = msgspec.structs.replace(NEW, endpoint="10.0.0.1:6443")
 HOST = HostOverview("cp1", "control-plane", "127.0.0.1", "node", 3, True)
 
@@ -121,7 +121,7 @@ async def test_init_runs_all_steps_in_order(
     assert bootstrap_request(fake) == BootstrapArguments(NEW, "cp1")
     own, *others = fake.requests("CreateToken")
     assert (own.role, own.uses) == ("control-plane", 1)
-    assert [each.role for each in others] == ["control-plane", "worker"]
+    assert [(each.role, each.lifetime_s / 3600) for each in others] == [("control-plane", 2), ("worker", 24)]
     assert Identity.load(paths.IDENTITY).common_name == "cp1"
     output = capsys.readouterr().out
     assert "cluster is ready" in output

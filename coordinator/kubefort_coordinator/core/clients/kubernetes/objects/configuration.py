@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kubefort.kubeadm import hardening
-from kubefort.kubeadm.flags import HOST_ADDRESS, mask_flags
+from kubefort.kubeadm.flags import HOST_ADDRESS, admission_flags, mask_flags
 from kubefort.kubeadm.kubelet import configuration
 from kubefort.kubeadm.names import COORDINATORS_KEY
 from kubefort.kubeadm.proxy import proxy_mode
@@ -128,6 +128,8 @@ def _extra_flags(cluster: Cluster, component: str) -> list[tuple[str, str]]:
     """Return the name and the value of each flag that a component has in addition to kubeadm's."""
     mask_sizes = mask_flags(cluster) if component == "kube-controller-manager" else {}
     flags = {**hardening.flags(component, cluster), **mask_sizes, **cluster.component(component).extra_args}
+    if component == "kube-apiserver":
+        flags |= admission_flags(cluster)
     # kubeadm has no placeholder for the address of the host.
     return [(name, value) for name, value in arguments(flags) if HOST_ADDRESS not in value]
 
