@@ -16,7 +16,7 @@ from kubefort.model.operations.operation import (
     ServicePoolArguments,
     StoreArguments,
 )
-from kubefort.model.settings import host_files
+from kubefort.model.settings import defaults, host_files
 from kubefort.model.settings.cluster import Cluster, HostEntry
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import with_run_modes
@@ -243,7 +243,9 @@ def create(coordinator: Coordinator, **settings: Any) -> Cluster:
     cluster = addon_files.with_stored(cluster, stored)
     derived = f"{cluster.vip.address if cluster.vip else '10.0.0.1'}:{8443 if 'loadBalancer' in settings else 6443}"
     recorded = msgspec.structs.replace(cluster, endpoint=cluster.endpoint or derived)
-    coordinator.records.put_cluster(ClusterRecord(recorded, "cp1", bootstrapped=True))
+    coordinator.records.put_cluster(
+        ClusterRecord(recorded, "cp1", bootstrapped=True, defaults_version=defaults.CURRENT)
+    )
     for number, each in enumerate(stored_hosts(coordinator)):
         host = HostRecord(each.name, each.role, each.address, Facts(each.name, "m", each.address), number, "node")
         own = {"labels": each.labels, "taints": each.taints, "run_modes": each.run_modes, "kubelet": each.own_kubelet}
