@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from tests.gate import clusters
 from tests.gate.requirements import ADDONS_JOURNEY
 from tests.gate.scenarios import (
+    access,
     addons,
     adopted,
     applications,
@@ -48,6 +49,7 @@ JOURNEYS = (
         (
             joining.the_cluster_is_as_the_readme_says,
             joining.a_second_run_changes_nothing,
+            access.revoking_ends_access,
             diagnosis.doctor_tries_pods_on_all_nodes,
             rollouts.an_upgrade_fails_no_request,
             diagnosis.frozen_processes_are_reported_at_once,

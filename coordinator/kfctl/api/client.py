@@ -386,10 +386,11 @@ class Client:
         request = wire.CreateOperatorRequest(name=name, role=role, csr=csr, dry_run=dry_run)
         return (await self._call(self._stub.CreateOperator, request)).certificate
 
-    async def set_operator_role(self, name: str, role: str, *, force: bool, dry_run: bool) -> list[str]:
-        """Change an operator's role, and return the IDs of the tokens that this deletes."""
+    async def set_operator_role(
+        self, name: str, role: str, *, force: bool, dry_run: bool
+    ) -> wire.SetOperatorRoleResponse:
         request = wire.SetOperatorRoleRequest(name=name, role=role, force=force, dry_run=dry_run)
-        return list((await self._call(self._stub.SetOperatorRole, request)).deleted_tokens)
+        return await self._call(self._stub.SetOperatorRole, request)
 
     async def revoke_operator(self, name: str, *, force: bool, dry_run: bool) -> wire.RevokeOperatorResponse:
         request = wire.RevokeOperatorRequest(name=name, force=force, dry_run=dry_run)

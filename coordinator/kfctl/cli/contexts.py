@@ -21,8 +21,9 @@ from typing import NamedTuple
 lazy import json
 
 from kubefort.errors import MALFORMED, InvalidInput, KubefortError, Refused, Unavailable
-from kubefort.system import paths
+from kubefort.system import file_status, paths
 lazy from kubefort.pki import fleet_ca
+lazy from kubefort.system import user_files
 
 CONTEXT_VARIABLE = "KUBEFORT_CONTEXT"
 FILE_VARIABLE = "KUBEFORT_CONFIG"
@@ -301,12 +302,19 @@ def _unknown_context(name: str, known: list[str]) -> Unavailable:
 
 def _names_with(suffix: str) -> list[str]:
     """Return the sorted names of the contexts that have a file with this suffix."""
+    try:
+        file_names = os.listdir(directory())
+    except FileNotFoundError, NotADirectoryError, PermissionError:  # a service's user may have no home directory
+        return []
+    except OSError:
+        if _is_root_on_cluster_host():  # root needs no context to repair the host
+            return []
+        raise
     contexts = []
-    with contextlib.suppress(OSError):  # a service's user may have no home directory
-        for file_name in os.listdir(directory()):
-            name = file_name.removesuffix(suffix)
-            if file_name.endswith(suffix) and _NAME.fullmatch(name):
-                contexts.append(name)
+    for file_name in file_names:
+        name = file_name.removesuffix(suffix)
+        if file_name.endswith(suffix) and _NAME.fullmatch(name):
+            contexts.append(name)
     return sorted(contexts)
 
 
@@ -330,17 +338,27 @@ def _context_of(path: Path) -> str | None:
 def _is_root_on_cluster_host() -> bool:
     # Any one of these is enough, because a host that needs repair may have lost the others.
     traces = (paths.OPERATOR_CONFIG, paths.IDENTITY, paths.SPEC, paths.COORDINATOR, paths.DISK_RECORDS)
-    return os.geteuid() == 0 and any(os.path.exists(trace) for trace in traces)
+    return os.geteuid() == 0 and any(_may_exist(trace) for trace in traces)
+
+
+def _may_exist(path: Path) -> bool:
+    """Return whether a file exists, or its disk fails. kfctl must start on such a host, to say what is wrong."""
+    try:
+        return file_status.exists(path)
+    except PermissionError:
+        return False
+    except OSError:
+        return True
 
 
 def _is_for_another_cluster_than_this_host(path: Path) -> bool:
     """Return whether the file has another fleet CA than this host. The answer is no if either is unknown."""
     host_ca_files = (paths.IDENTITY / "ca.crt", paths.COORDINATOR / f"{paths.FLEET_CA}.crt")
-    host_ca_file = next((file for file in host_ca_files if os.path.exists(file)), None)
+    host_ca_file = next((file for file in host_ca_files if _may_exist(file)), None)
     if path == paths.OPERATOR_CONFIG or host_ca_file is None:
         return False
     try:
-        operator_ca = json.loads(path.read_bytes())["identity"]["ca"]
+        operator_ca = json.loads(user_files.read_text(path))["identity"]["ca"]
         return fleet_ca.fleet_id(operator_ca) != fleet_ca.fleet_id(host_ca_file.read_text())
     except (OSError, KubefortError, *MALFORMED):
         return False

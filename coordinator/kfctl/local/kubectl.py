@@ -1,6 +1,7 @@
 """Set up kubectl for the person who runs kfctl on a control-plane host."""
 
 import os
+import shlex
 import shutil
 from pathlib import Path
 
@@ -30,7 +31,7 @@ async def set_up(report: Reporter) -> None:
         except KubefortError as error:
             report.note(f"warning: {error.message}; to get a kubeconfig, run `kfctl kubeconfig --output-file FILE`")
             continue
-        switch = "" if is_current else f"; to switch to it, run `kubectl config use-context {context}`"
+        switch = "" if is_current else f"; to switch to it, run `kubectl config use-context {shlex.quote(context)}`"
         report.note(f"kubectl: added context {context} to ~{user}/.kube/config{switch}")
     advice = path_advice(search_path.of_caller())
     if advice is not None:

@@ -1,6 +1,7 @@
 """Format the certificates that agents report for `kfctl certs list`, and read certificate files."""
 
 import re
+import shlex
 from pathlib import Path
 from typing import NamedTuple
 
@@ -66,6 +67,7 @@ def read(path: Path) -> str:
     match = re.search(r"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----", text, re.DOTALL)
     if match is None:
         raise InvalidInput(
-            f"{path} contains no PEM certificate", f"convert a DER file with `openssl x509 -inform der -in {path}`"
+            f"{path} contains no PEM certificate",
+            f"convert a DER file with `openssl x509 -inform der -in {shlex.quote(str(path))}`",
         )
     return match[0]

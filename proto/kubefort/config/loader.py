@@ -49,6 +49,7 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
     """
     encryption_at_rest: bool = True
     profiling: bool = False
+    deny_external_ips: bool = msgspec.field(default=True, name="denyExternalIPs")
 
     def cluster(self, kubernetes_version: str = "") -> Cluster:
         """Return only the cluster settings, using `kubernetes_version` if the file does not set one."""

@@ -17,6 +17,7 @@ _SETTINGS = f"{_SPEC}cluster."
 UNKNOWN = frozenset(
     {
         f"{_SPEC}defaultsVersion",
+        f"{_SETTINGS}denyExternalIPs",
         f"{_SETTINGS}sysctls",
         f"{_SETTINGS}kernelModules",
         f"{_SETTINGS}nodePools[].sysctls",

@@ -990,20 +990,48 @@ class SetOperatorRoleRequest(_message.Message):
 Global___SetOperatorRoleRequest: _TypeAlias = SetOperatorRoleRequest  # noqa: Y015
 
 @_typing.final
+class RemainingAccess(_message.Message):
+    """Why the kubeconfigs of an operator who is no longer an admin may still work, and what to do about it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    HINT_FIELD_NUMBER: _builtins.int
+    message: _builtins.str
+    hint: _builtins.str
+    def __init__(
+        self,
+        *,
+        message: _builtins.str = ...,
+        hint: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hint", b"hint", "message", b"message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemainingAccess: _TypeAlias = RemainingAccess  # noqa: Y015
+
+@_typing.final
 class SetOperatorRoleResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     DELETED_TOKENS_FIELD_NUMBER: _builtins.int
+    REMAINING_ACCESS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def deleted_tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def remaining_access(self) -> Global___RemainingAccess: ...
     def __init__(
         self,
         *,
         deleted_tokens: _abc.Iterable[_builtins.str] | None = ...,
+        remaining_access: Global___RemainingAccess | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["remaining_access", b"remaining_access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_tokens", b"deleted_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_tokens", b"deleted_tokens", "remaining_access", b"remaining_access"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1041,21 +1069,25 @@ class RevokeOperatorResponse(_message.Message):
 
     DELETED_TOKENS_FIELD_NUMBER: _builtins.int
     CREATED_OPERATORS_FIELD_NUMBER: _builtins.int
+    REMAINING_ACCESS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def deleted_tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def created_operators(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The operators that the revoked one created. They keep their access."""
 
+    @_builtins.property
+    def remaining_access(self) -> Global___RemainingAccess: ...
     def __init__(
         self,
         *,
         deleted_tokens: _abc.Iterable[_builtins.str] | None = ...,
         created_operators: _abc.Iterable[_builtins.str] | None = ...,
+        remaining_access: Global___RemainingAccess | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["remaining_access", b"remaining_access"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_operators", b"created_operators", "deleted_tokens", b"deleted_tokens"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created_operators", b"created_operators", "deleted_tokens", b"deleted_tokens", "remaining_access", b"remaining_access"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1199,9 +1231,9 @@ class IssueKubeconfigRequest(_message.Message):
     LIFETIME_S_FIELD_NUMBER: _builtins.int
     csr: _builtins.str
     user: _builtins.str
-    """Unset for the administrator of admin.conf. An empty name is an error."""
+    """Unset for the calling operator's own identity. An empty name is an error."""
     lifetime_s: _builtins.float
-    """0 means 8 hours for a user, and one year for the administrator."""
+    """0 means 8 hours for a user, and one year for the operator."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The groups of `user`."""
@@ -1232,10 +1264,13 @@ class IssueKubeconfigResponse(_message.Message):
     CA_FIELD_NUMBER: _builtins.int
     SERVER_FIELD_NUMBER: _builtins.int
     CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    NOT_BOUND_FIELD_NUMBER: _builtins.int
     certificate: _builtins.str
     ca: _builtins.str
     server: _builtins.str
     cluster_name: _builtins.str
+    not_bound: _builtins.str
+    """Why the operator's identity may have no rights yet. The coordinator keeps trying to bind it."""
     def __init__(
         self,
         *,
@@ -1243,10 +1278,11 @@ class IssueKubeconfigResponse(_message.Message):
         ca: _builtins.str = ...,
         server: _builtins.str = ...,
         cluster_name: _builtins.str = ...,
+        not_bound: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "certificate", b"certificate", "cluster_name", b"cluster_name", "server", b"server"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca", b"ca", "certificate", b"certificate", "cluster_name", b"cluster_name", "not_bound", b"not_bound", "server", b"server"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -18,7 +18,7 @@ from kubefort.diagnosis import releases
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port, network_of
 from kubefort.model import document
-from kubefort.model.access import TOKEN_LIFETIME_S
+from kubefort.model.access import INIT_CONTROL_PLANE_TOKEN_LIFETIME_S, TOKEN_LIFETIME_S
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.operations.operation import BootstrapArguments, OperationState
@@ -226,9 +226,14 @@ class _InitRun:
         self.report.note(f"the bootstrap also needs {names}; on each host, run the command for its role and pool:")
         # A host cannot enter a pool by its name, so each pool has its own token.
         for (role, pool), count in Counter((entry.role, entry.pool) for entry in other_hosts).items():
-            command = await join_command(self.client, role, uses=count, pool=pool)
+            command = await self._join_command(role, uses=count, pool=pool)
             whom = f"{role} in the pool {pool}" if pool else role
             self.report.note(f"{whom}: {command}")
+
+    async def _join_command(self, role: Role, uses: int = 1, pool: str | None = None) -> str:
+        """Create a token, and return its join command. The output of `init` often ends up in a log."""
+        lifetime_s = INIT_CONTROL_PLANE_TOKEN_LIFETIME_S if role == CONTROL_PLANE else TOKEN_LIFETIME_S
+        return (await self.client.create_token(role, lifetime_s, uses, pool=pool)).join_command
 
     async def _follow(self, operation: OperationState) -> OperationState:
         """Follow an operation, and return its last state. Raises KubefortError unless it succeeds."""
@@ -240,7 +245,7 @@ class _InitRun:
         """Print the warnings about the new cluster, and a new join command for each role."""
         for finding in releases.of_containerd(await self.client.overview(NO_HOSTS)):
             self.report.note(f"warning: {finding.message}; {finding.detail}")
-        commands = {role: await join_command(self.client, role) for role in (CONTROL_PLANE, WORKER)}
+        commands = {role: await self._join_command(role) for role in (CONTROL_PLANE, WORKER)}
         overview = await self.client.overview(NO_HOSTS)
         if _lacks_workload_host(overview):
             self.report.note(f"warning: {NO_WORKLOAD_HOST}")
@@ -387,18 +392,16 @@ async def _enrol_this_host(
     return await enrol(JoinTarget(address, paths.ENROLMENT_PORT, created.token, ca_cert_hash), address, ignored)
 
 
-async def join_command(
-    client: Client, role: str, uses: int = 1, host: str | None = None, *, pool: str | None = None
-) -> str:
-    """Create a token and return the join command for a new host of `role`, or only for the one named `host`."""
-    return (await client.create_token(role, TOKEN_LIFETIME_S, uses, host, pool=pool)).join_command
+async def join_command(client: Client, role: str, host: str, *, pool: str | None = None) -> str:
+    """Create a token that only the host of this name can use, and return its join command."""
+    return (await client.create_token(role, TOKEN_LIFETIME_S, uses=1, host=host, pool=pool)).join_command
 
 
 def _success_message(bootstrap: OperationState, commands: dict[Role, str]) -> str:
     lines = [
         INSTALL_PLUGIN if needs_plugin(bootstrap) else "The cluster is ready.",
         "",
-        "To add a host, run one of these commands on it (single use, valid for 24h):",
+        "To add a host, run one of these commands on it (single use; control-plane is valid for 2h, worker for 24h):",
         "",
     ]
     for role, command in commands.items():

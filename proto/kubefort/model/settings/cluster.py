@@ -7,6 +7,8 @@ The description is the docstring below the field, in Markdown, with links relati
 from collections.abc import Mapping, Sequence
 from typing import Annotated, Literal, NamedTuple, get_type_hints
 
+from msgspec import field
+
 from kubefort.model.document import Document
 from kubefort.model.network.bgp import AddressMode, Bgp
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
@@ -557,6 +559,11 @@ class Cluster(Document, frozen=True):
 
     Example: [nvme_tcp]
     """
+    deny_external_ips: Annotated[bool, Setting("rollout", ("kube-apiserver",), public=True)] = field(
+        default=False, name="denyExternalIPs"
+    )
+    """Whether the API servers refuse new `externalIPs` in a Service, with which its author can
+    [take the traffic of any address](../tasks/service-addresses.md#externalips)."""
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

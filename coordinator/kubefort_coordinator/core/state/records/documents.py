@@ -464,6 +464,7 @@ class OperatorRecord(Document, frozen=True):
     """An operator, and the hashes of the public keys that the operator may authenticate with.
 
     `local_key` is the newest of them that root has issued on the coordinator's host, since the last restore.
+    `kubernetes_user` is the user name in the operator's kubeconfigs, or "" before the first. Only an admin's is bound.
     """
 
     name: str
@@ -471,6 +472,7 @@ class OperatorRecord(Document, frozen=True):
     role: OperatorRole = "viewer"
     created_by: str = ""
     local_key: str = ""
+    kubernetes_user: str = ""
 
 
 class TokenRecord(Document, frozen=True):
