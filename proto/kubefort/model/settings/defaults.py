@@ -24,7 +24,7 @@ KUBELET_FLAGS_ARE_ESCAPED = 2
 """From this version on, systemd neither splits a value of a kubelet flag nor removes its quotes and backslashes."""
 SPECIAL_TO_SYSTEMD = re.compile(r"""[ '"\\]""")
 
-NEWER_SETTINGS = {"store": FIRST, "deadHostSeconds": FIRST}
+NEWER_SETTINGS = {"store": FIRST, "deadHostSeconds": FIRST, "denyExternalIPs": 2}
 """A path in cluster.yaml → the version that gave it its present default. Clusters from before 0.1.0 can have 0."""
 
 
