@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.bench import busy
 
-CHANGES = {
+CHANGES: dict[str, dict[str, object]] = {
     "file": {"files": [{"path": "/etc/example/app.conf", "content": "setting = value\n", "allHosts": True}]},
     "snapshot_interval": {"etcdSnapshots": {"intervalHours": 1}},
 }

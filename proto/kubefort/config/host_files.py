@@ -315,7 +315,8 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
 
 def _decode_text_files(cluster: Cluster, directory: Path, contents: dict[str, bytes]) -> None:
     """Replace each password and CA in `contents` by its text. The entries of `files` stay as they are."""
-    copied = {file.source for owner in (cluster, *cluster.node_pools) for file in owner.files}
+    copied = {file.source for file in cluster.files}
+    copied.update(file.source for pool in cluster.node_pools for file in pool.files)
     for name in host_files.sources(replace(cluster, files=(), node_pools=())):
         if name not in contents:
             continue

@@ -125,7 +125,7 @@ class _StrictYamlReader:
 
     def read(self) -> ParsedYaml:
         """Read the only document. Empty ones, such as after a last line `---`, do not count."""
-        documents = []
+        documents: list[Any] = []
         for event in self._events:
             if not isinstance(event, yaml.DocumentStartEvent):
                 continue
@@ -187,10 +187,12 @@ class _StrictYamlReader:
     def _colons(self) -> list[int]:
         """The offsets of the colons that follow a key, up to the first syntax error."""
         offsets = []
+        tokens: Iterator[Any] = yaml.scan(self._content, yaml.CSafeLoader)
         with contextlib.suppress(yaml.YAMLError):
-            for token in yaml.scan(self._content, yaml.CSafeLoader):
+            for token in tokens:
+                offset = token.start_mark.index
                 if isinstance(token, yaml.ValueToken):
-                    offsets.append(token.start_mark.index)
+                    offsets.append(offset)
         return offsets
 
 
