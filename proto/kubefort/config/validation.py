@@ -265,6 +265,8 @@ def _snapshot_problems(settings: EtcdSnapshots) -> Iterator[ConfigProblem]:
         yield ConfigProblem(
             "etcdSnapshots.s3.endpoint", "must be a URL such as https://s3.example:9000, without a path or password"
         )
+    if not re.fullmatch(r"[\w.-]*", s3.region, re.ASCII):  # it becomes part of a header
+        yield ConfigProblem("etcdSnapshots.s3.region", "must be the name of a region, such as eu-central-1")
 
 
 def _is_age_recipient(key: str) -> bool:

@@ -173,3 +173,8 @@ def test_the_stored_form_of_a_manifest_is_one_object_on_each_line(tmp_path: Path
 def test_a_kubelet_flag_with_a_line_break_is_refused() -> None:
     with pytest.raises(InvalidInput, match=r"kubeletExtraArgs\.v: must not contain a line break"):
         parse('hosts: [{name: a, role: control-plane, kubeletExtraArgs: {v: "2\\n"}}]')
+
+
+def test_a_region_cannot_add_a_header() -> None:
+    with pytest.raises(InvalidInput, match=r"s3\.region: must be"):
+        parse('etcdSnapshots: {s3: {bucket: abc, region: "a\\nX-Other: b"}}')
