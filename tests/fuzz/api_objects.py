@@ -22,7 +22,7 @@ from kubefort_coordinator.core.rules import drain as rules
 from kubefort_coordinator.core.rules import forecast, health
 from kubefort_coordinator.core.rules.view import View, parse_budget, parse_node, parse_owner, parse_pod
 from kubefort_coordinator.features.addons.readiness import pod_fault
-from kubefort_coordinator.features.health.network import enforces_policies
+from kubefort_coordinator.features.health.network_policies import resembles_enforcer
 from kubefort_coordinator.features.host_failure.endpoints import removable
 from kubefort_coordinator.features.nodes import admission
 from kubefort_coordinator.features.service_addresses.allocation import allocate
@@ -167,7 +167,7 @@ def _pods(items: list[Object]) -> None:
 
 def _workloads(items: list[Object]) -> None:
     for workload in map(large.reduced, items):
-        for read in (workloads.counts, workloads.uses_api, workloads.rollout_status, enforces_policies):
+        for read in (workloads.counts, workloads.uses_api, workloads.rollout_status, resembles_enforcer):
             read(workload)
         workloads.restart(workload, "mark")
 

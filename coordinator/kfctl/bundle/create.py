@@ -17,6 +17,7 @@ import msgspec
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import document
+from kubefort.model.network import policies
 from kubefort.model.releases.bundle import (
     ARCHITECTURES,
     MANIFEST,
@@ -165,6 +166,8 @@ def create(contents: BundleContents, directory: Path, sources: Sources, note: Ca
         etcd_version, artifacts = _download_core(bundle, version, releases, contents)
     if HELM in releases and _find_helm(artifacts) is None:
         artifacts += bundle.helm(releases[HELM])
+    if not any(artifact.name == policies.IMAGE_NAME for artifact in artifacts):  # a base bundle may have it
+        artifacts.append(bundle.image(Reference.parse(policies.IMAGE), policies.IMAGE_NAME))
 
     extra_images = list(requested_images)
     if contents.config is not None:

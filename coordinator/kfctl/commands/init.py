@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import get_args
 
 import click
+from kubefort.model.network.policies import PolicyMode
 from kubefort.model.settings.cluster import LoadBalancer
 from kubefort.model.versions import DEFAULT
 
@@ -17,6 +18,7 @@ from kfctl.cli.options import (
 from kfctl.cli.source_options import Sources, source_options
 lazy from kfctl.actions.setup.init import dry_init, init, with_bundle, with_proxy
 lazy from kfctl.actions.setup.init_config import InitOptions
+lazy from kfctl.actions.setup.init_policies import require_policy_support
 
 
 @click.command()
@@ -86,6 +88,11 @@ lazy from kfctl.actions.setup.init_config import InitOptions
     help="Install metrics-server, and local-path as the default StorageClass. If they cannot be downloaded, the "
     "cluster is still created.",
 )
+@click.option(
+    "--network-policies",
+    type=click.Choice(get_args(PolicyMode)),
+    help="Whether NetworkPolicy is enforced by Kubefort (the default), ignored, or left to an enforcer of your own.",
+)
 @source_options
 @ignore_option
 @operation_options(
@@ -110,6 +117,7 @@ def command(
     service_addresses: str | None,
     control_plane_workloads: bool,
     basic_addons: bool,
+    network_policies: PolicyMode | None,
     sources: Sources,
     ignored: tuple[str, ...],
     timeout: float,
@@ -157,8 +165,10 @@ def command(
         ignored=ignored,
         yes=yes,
         basic_addons=basic_addons,
+        network_policies=network_policies,
     )
     options = with_proxy(options, output)
+    run(require_policy_support(options))
     if dry_run:
         run(dry_init(options, output, sources))
         return

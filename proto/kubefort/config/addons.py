@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from kubefort.config.problem import ConfigProblem
 from kubefort.model.settings.addons import Addon, Chart
 from kubefort.model.settings.cluster import Cluster
-from kubefort.model.settings.named_addons import KNOWN, NamedAddon, definition_of
+from kubefort.model.settings.named_addons import ENFORCER, KNOWN, NamedAddon, definition_of
 
 MAX_ADDONS = 100
 _MAX_NAME_LENGTH = 53
@@ -33,6 +33,12 @@ def problems(cluster: Cluster) -> Iterator[ConfigProblem]:
         if addon.name in earlier_names:
             yield ConfigProblem(f"{path}.name", f"another add-on has the name {addon.name}")
         earlier_names.add(addon.name)
+        if addon.name == ENFORCER and cluster.network_policies == "enforced":
+            message = (
+                f"{ENFORCER} and `networkPolicies: enforced` would be two enforcers; "
+                "to switch from one to the other, first apply a file that has neither"
+            )
+            yield ConfigProblem(f"{path}.name", message)
 
 
 def _label_problems(path: str, text: str, limit: int) -> Iterator[ConfigProblem]:

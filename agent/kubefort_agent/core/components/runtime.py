@@ -5,6 +5,7 @@ from kubefort.kubeadm.kubelet import chosen
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.host_files import mirror_logins
 from kubefort_agent.core.components.kubelet import runtime_endpoint
+from kubefort_agent.core.resources import policy_wait
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.containerd_config import ContainerdConfig, CrictlConfig
 from kubefort_agent.core.resources.containerd_merge import CNI_PLUGINS, ContainerdRequirements
@@ -58,6 +59,9 @@ def pod_network(context: Context) -> tuple[Resource, ...]:
     node = context.spec.node
     if cluster.pod_network != "routed" or not node.pod_cidrs:
         return ()
+    if cluster.network_policies == "enforced":
+        config = CniConfig(node.pod_cidrs, node.address, cluster.pod_mtu, waits_for_policies=True)
+        return (policy_wait.plugin(context.facts.cni_bin_dir), config)
     return (CniConfig(node.pod_cidrs, node.address, cluster.pod_mtu),)
 
 

@@ -15,7 +15,7 @@ from kubefort.system.process import CommandFailed, run
 from kubefort_agent.core.resources import old_etcd_data
 from kubefort_agent.system.host import Host
 from kubefort_agent.system.mounts import mounted_below, network_namespaces
-from kubefort_agent.system.network import firewall, loopback_delay, proxy_rules, tunnel
+from kubefort_agent.system.network import firewall, loopback_delay, policy_rules, proxy_rules, tunnel
 from kubefort_agent.system.pods.pod_networks import CNI_CONFIGURATIONS
 
 DIRECTORIES = (
@@ -177,6 +177,7 @@ async def _remove_pod_network(host: Host) -> None:
     await proxy_rules.remove_tables_and_ipvs("none", host.root)
     with contextlib.suppress(CommandFailed):  # without nft, the table cannot exist
         await loopback_delay.remove_table()
+        await policy_rules.remove_table()
 
 
 def _move_contents_aside(directory: Path) -> None:

@@ -19,6 +19,7 @@ from kubefort.errors import MALFORMED
 from kubefort.model.network.tunnel import MAX_MTU, MIN_MTU
 from kubefort.system import files
 
+from kubefort_agent.core.resources import policy_wait
 from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.file import difference, restore_step
 from kubefort_agent.core.resources.pod_attachments import BRIDGE, NETWORK, veth_name
@@ -46,11 +47,13 @@ class CniConfig(Resource):
     Attributes:
         address: The host's advertise address.
         mtu: The owner's choice in bytes, or 0 to derive it from the host's routes.
+        waits_for_policies: Whether the plugin of `policy_wait` comes first.
     """
 
     cidrs: tuple[str, ...]
     address: str
     mtu: int = 0
+    waits_for_policies: bool = False
     expires: ClassVar[bool] = True  # a change of the host's network is no drift
     key = f"file {CNI_CONFIG}"
     watched = (CNI_CONFIG,)
@@ -78,7 +81,10 @@ class CniConfig(Resource):
             "ipam": ipam,
         }
         portmap = {"type": "portmap", "capabilities": {"portMappings": True}}
-        config = {"cniVersion": "0.3.1", "name": NETWORK, "plugins": [bridge, portmap]}
+        plugins: list[object] = [bridge, portmap]
+        if self.waits_for_policies:
+            plugins.insert(0, {"type": policy_wait.PLUGIN})
+        config = {"cniVersion": policy_wait.CNI_VERSION, "name": NETWORK, "plugins": plugins}
         return (json.dumps(config, indent=2) + "\n").encode()
 
     def _choose_mtu(self, host: Host) -> int:
@@ -125,8 +131,9 @@ class CniConfig(Resource):
 def configured_mtu(host: Host) -> int | None:
     """Return the MTU that a new pod gets, or None if the CNI configuration is missing or damaged."""
     try:
-        bridge = json.loads(host.path(CNI_CONFIG).read_bytes())["plugins"][0]
-        return int(bridge["mtu"])
+        plugins = json.loads(host.path(CNI_CONFIG).read_bytes())["plugins"]
+        bridges = [plugin for plugin in plugins if "mtu" in plugin]
+        return int(bridges[0]["mtu"])
     except (OSError, *MALFORMED):
         return None
 

@@ -29,6 +29,7 @@ from kubefort_agent.core.watchers import probes as http
 from kubefort_agent.core.watchers.termination_log import TerminationLogs
 from kubefort_agent.features.health.cluster_ips import check_services
 from kubefort_agent.features.health.containerd_settings import check_containerd
+from kubefort_agent.features.health.network_policies import check_enforcement
 from kubefort_agent.features.virtual_ip.vip_status import read_status
 from kubefort_agent.system.kubelet import manifests
 from kubefort_agent.system.runtimes.containerd_config import SOCKET, locations
@@ -66,7 +67,7 @@ async def check_host(
     return HostHealth(
         _with_history(conditions, reported),
         vip_status or {},
-        (*containerd_checks, *proxy_checks, *service_checks, *_check_duplicate_manifests(spec, root)),
+        (*containerd_checks, *proxy_checks, *service_checks, *_check_local_state(spec, root)),
         vip_unknown=vip_status is None,
         busy=grace.is_busy(),
         proxy_stale=proxy_stale,
@@ -102,7 +103,12 @@ async def check_cheaply(
     containerd_checks: tuple[Check, ...] = ()
     if failed_before and any(check.name in _CONTAINERD_FINDINGS for check in failed_before):
         containerd_checks = await check_containerd(spec, root)
-    return runtimes, (*containerd_checks, *proxy_checks, *service_checks, *_check_duplicate_manifests(spec, root))
+    return runtimes, (*containerd_checks, *proxy_checks, *service_checks, *_check_local_state(spec, root))
+
+
+def _check_local_state(spec: NodeSpec, root: Path) -> tuple[Check, ...]:
+    """Run the checks that wait for no other process."""
+    return (*_check_duplicate_manifests(spec, root), *check_enforcement(spec, root))
 
 
 def _check_duplicate_manifests(spec: NodeSpec, root: Path) -> tuple[Check, ...]:

@@ -1,4 +1,4 @@
-"""Answer the coordinator's request to check another version, virtual IP, BGP peers, address pool or kernel modules."""
+"""Answer the coordinator's request to check another version, or a setting such as the virtual IP or BGP peers."""
 
 import contextlib
 from typing import TYPE_CHECKING
@@ -19,6 +19,7 @@ from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.system.loop_thread import LoopThread
 lazy from kubefort_agent.features.bgp.checks import can_use
 lazy from kubefort_agent.features.preflight.machine import modules
+lazy from kubefort_agent.features.preflight.network_policies import can_enforce
 lazy from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools
 
 if TYPE_CHECKING:
@@ -46,5 +47,7 @@ async def _check(scope: Scope, preflight: Preflight, request: fleet_pb2.RunCheck
     if request.modules:
         names = decode(request.modules, tuple[str, ...], source)
         return tuple(await modules(host, msgspec.structs.replace(spec, modules=names)))
+    if request.network_policies:
+        return tuple(await can_enforce(host))
     upgrade = decode(request.upgrade, Upgrade, source)
     return await preflight(host, msgspec.structs.replace(spec, upgrade=upgrade).upgraded)

@@ -118,7 +118,7 @@ async def modules(host: Host, spec: NodeSpec) -> list[Check]:
     checks = []
     for module in kernel_settings.modules(spec):
         name = module.name
-        if not kernel.has_module(name, host.root) and not await _can_load(name):
+        if not await is_module_available(host, name):
             hint = install_command(host, "linux", **MODULE_PACKAGES)
             checks.append(Check(f"Module-{name}", "error", f"kernel module {name} not found", hint))
     return checks
@@ -137,7 +137,10 @@ async def parameters(host: Host, spec: NodeSpec) -> list[Check]:
     return checks
 
 
-async def _can_load(name: str) -> bool:
+async def is_module_available(host: Host, name: str) -> bool:
+    """Return whether a kernel module is loaded, built in or installed."""
+    if kernel.has_module(name, host.root):
+        return True
     try:
         await run("modprobe", "--dry-run", "--", name, timeout=10)
     except CommandFailed:

@@ -8,6 +8,7 @@ from kubefort.config.loader import ClusterFile
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.upgrades import newest_patch, sort_key
+from kubefort.model.network.policies import PolicyMode
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.releases import outdated
 from kubefort.model.settings.cluster import Cluster, LoadBalancer, Proxy, VirtualIP
@@ -34,6 +35,7 @@ class InitOptions:
     node_cidr_mask_size_ipv6: int | None = None
     yes: bool = False
     basic_addons: bool = False
+    network_policies: PolicyMode | None = None
     proxy: Proxy | None = None
     """The proxy from the environment. It is no flag, so it does not make a second run discard the first one's flags."""
 
@@ -50,6 +52,7 @@ class InitOptions:
             or self.service_addresses
             or self.control_plane_workloads
             or self.basic_addons
+            or self.network_policies
             or self.node_cidr_mask_size_ipv4
             or self.node_cidr_mask_size_ipv6
         )
@@ -76,7 +79,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
 
     `bundles` lists the available versions; the newest is the default. Raises InvalidInput if the result is invalid.
     """
-    version = _choose_version(options.kubernetes_version or file.kubernetes_version, bundles)
+    version = choose_version(options.kubernetes_version or file.kubernetes_version, bundles)
     cluster = _with_flags(file.cluster(), options, version)
     problems = validate(cluster, file.hosts, new=True)
     errors = [str(problem) for problem in problems if problem.severity == "error"]
@@ -93,7 +96,7 @@ def requested_cluster(options: InitOptions, file: ClusterFile, bundles: list[str
     return cluster, warnings
 
 
-def _choose_version(requested: str, bundles: list[str]) -> str:
+def choose_version(requested: str, bundles: list[str]) -> str:
     """Return the newest of `bundles` that matches `requested`: a full or minor version, or empty for any.
 
     Raises InvalidInput if there is none.
@@ -136,6 +139,7 @@ def _with_flags(cluster: Cluster, options: InitOptions, version: str) -> Cluster
         service_subnets=options.service_subnets or cluster.service_subnets,
         control_plane_workloads=options.control_plane_workloads or cluster.control_plane_workloads,
         node_cidr_mask_size=mask_sizes,
+        network_policies=options.network_policies or cluster.network_policies,
         proxy=cluster.proxy or options.proxy,
         addons=cluster.with_basic_addons if options.basic_addons else cluster.addons,
     )

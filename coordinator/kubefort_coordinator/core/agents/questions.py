@@ -11,6 +11,7 @@ from kubefort.model.hosts import connectivity
 from kubefort.model.hosts.spec import Upgrade
 from kubefort.model.hosts.status import Check
 from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.policies import PolicyMode
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.reports.health import BUSY_GRACE_S, HostHealth, Life
 from kubefort.model.settings.cluster import VirtualIP
@@ -117,7 +118,7 @@ class Questions:
         self.logs = LogRelay(notifier)
         self.holds = TrafficPauses(notifier)
         self.preflight: RemoteChecks[
-            Upgrade | VirtualIP | Bgp | ServiceLoadBalancer | tuple[str, ...], tuple[Check, ...]
+            Upgrade | VirtualIP | Bgp | ServiceLoadBalancer | PolicyMode | tuple[str, ...], tuple[Check, ...]
         ] = RemoteChecks(notifier)
         self.health: RemoteChecks[None, HostHealth] = RemoteChecks(notifier)
         self.pods: RemoteChecks[connectivity.ConnectivityRequest, connectivity.ConnectivityAnswer] = RemoteChecks(

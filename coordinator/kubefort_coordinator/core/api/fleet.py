@@ -63,7 +63,13 @@ KEEPALIVE_S = 25.0
 _DIGEST_LENGTH = 64
 """The length of a SHA-256 digest in hex. What a host sends as one is cut to this length."""
 _MAX_PROBE_DETAIL = 100
-_CHECKS_FIELDS: dict[type, str] = {VirtualIP: "vip", Bgp: "bgp", ServiceLoadBalancer: "pools", tuple: "modules"}
+_CHECKS_FIELDS: dict[type, str] = {
+    VirtualIP: "vip",
+    Bgp: "bgp",
+    ServiceLoadBalancer: "pools",
+    tuple: "modules",
+    str: "network_policies",
+}
 """The field of RunChecks for each type of change. An Upgrade goes into "upgrade"."""
 
 

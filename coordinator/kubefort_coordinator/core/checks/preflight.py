@@ -14,6 +14,7 @@ from kubefort.model import document
 from kubefort.model.hosts.spec import Upgrade
 from kubefort.model.hosts.status import Check
 from kubefort.model.network.bgp import Bgp
+from kubefort.model.network.policies import PolicyMode
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.settings.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.text import format_names
@@ -238,7 +239,9 @@ async def of_virtual_ip(coordinator: Coordinator, vip: VirtualIP) -> list[HostCh
 
 
 async def of_settings(
-    coordinator: Coordinator, check_name: str, settings: Mapping[str, Bgp | ServiceLoadBalancer | tuple[str, ...]]
+    coordinator: Coordinator,
+    check_name: str,
+    settings: Mapping[str, Bgp | ServiceLoadBalancer | PolicyMode | tuple[str, ...]],
 ) -> list[HostCheck]:
     """Check that each host can use its new settings or kernel modules.
 

@@ -119,8 +119,9 @@ async def _apply_max_unavailable(coordinator: Coordinator, count: int) -> None:
 
 
 def _kube_proxy_objects(coordinator: Coordinator) -> list[Object]:
-    """Return the objects of kube-proxy without those of CoreDNS. There are none if kube-proxy is turned off."""
-    cluster = msgspec.structs.replace(coordinator.records.require_cluster().in_effect, dns="none")
+    """Return the objects of kube-proxy alone. There are none if kube-proxy is turned off."""
+    settings = coordinator.records.require_cluster().in_effect
+    cluster = msgspec.structs.replace(settings, dns="none", network_policies="unmanaged")
     return addon_objects(cluster, coordinator.publisher.artifacts())
 
 

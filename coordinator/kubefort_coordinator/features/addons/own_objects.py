@@ -1,4 +1,4 @@
-"""Look after the objects that Kubefort itself creates: those of kube-proxy and CoreDNS, and kubeadm's RBAC rules.
+"""Look after the objects that Kubefort itself creates: those of its core components, and kubeadm's RBAC rules.
 
 Only an object that the cluster is known to have had can be missing, so an adopted cluster gets none that it lacked.
 """
@@ -13,6 +13,7 @@ from kubefort import findings
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import PROXY, PROXY_PORTS
 from kubefort.model.document import Object
+from kubefort.model.network.policies import WORKLOAD as ENFORCER
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
 from kubefort.model.reports.health import Finding
@@ -37,7 +38,7 @@ APPLY = "kfctl config view >current.yaml && kfctl apply -f current.yaml"
 _CONCURRENT_READS = 4
 _DNS_FAILURES = (findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id, findings.POD_DNS_FAILED.id)
 _PROXY_FAILURES = (findings.SERVICE_UNREACHABLE.id, findings.NEW_SERVICE_UNREACHABLE.id, findings.PROXY_UNHEALTHY.id)
-_OPT_OUT_SETTINGS = {DNS: "dns: none", PROXY: "kubeProxy: {mode: none}"}
+_OPT_OUT_SETTINGS = {DNS: "dns: none", PROXY: "kubeProxy: {mode: none}", ENFORCER: "networkPolicies: ignored"}
 
 
 class _PermissionEffect(NamedTuple):
@@ -54,6 +55,7 @@ _EFFECTS = {
     f"ServiceAccount {PROXY}": _PermissionEffect(
         "kube-proxy cannot follow changes to Services or get new pods", is_error=True
     ),
+    ENFORCER: _PermissionEffect("network policies are not enforced for new pods and policies", is_error=True),
     "kubeadm:cluster-admins": _PermissionEffect("admin.conf does not work"),
     "kubeadm:apiserver-kubelet-client": _PermissionEffect("kubectl logs and exec may be refused"),
     "kubeadm:node-autoapprove-certificate-rotation": _PermissionEffect("kubelets cannot renew their own certificates"),
@@ -68,7 +70,9 @@ def ref_of(wanted: Object) -> ObjectRef:
 
 
 def component_of(ref: ObjectRef) -> str | None:
-    """Return the component that an object belongs to: DNS or PROXY, or None for one of kubeadm's RBAC rules."""
+    """Return the component that an object belongs to: DNS, PROXY or ENFORCER, or None for kubeadm's RBAC rules."""
+    if ref.name == ENFORCER:
+        return ENFORCER
     if "dns" in ref.name:
         return DNS
     if "prox" in ref.name:  # "kube-proxy" and "kubeadm:node-proxier"
@@ -206,7 +210,7 @@ def problems(missing: Sequence[ObjectRef]) -> Iterator[Finding]:
     """Yield a finding for each component that lacks objects, and for each effect of missing permissions."""
     permissions = [ref for ref in missing if inventory.grants_permissions(ref)]
     other_objects = [ref for ref in missing if not inventory.grants_permissions(ref)]
-    for component in (DNS, PROXY):
+    for component in (DNS, PROXY, ENFORCER):
         names = [str(ref) for ref in other_objects if component_of(ref) == component]
         if names:
             yield _missing_objects_finding(component, names)
@@ -303,8 +307,9 @@ def _undo_fixes(ref: ObjectRef) -> Iterator[Fix]:
 
 
 def _restart_command(ref: ObjectRef) -> str:
-    """Return the command that restarts CoreDNS or kube-proxy, whichever the object belongs to."""
-    workload = f"deployment/{DNS}" if component_of(ref) == DNS else f"daemonset/{PROXY}"
+    """Return the command that restarts the component to which the object belongs."""
+    component = component_of(ref) or PROXY
+    workload = f"deployment/{DNS}" if component == DNS else f"daemonset/{component}"
     return f"kubectl -n kube-system rollout restart {workload}"
 
 

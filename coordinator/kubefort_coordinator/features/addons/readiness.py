@@ -10,6 +10,7 @@ from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import PROXY
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.model.document import Object
+from kubefort.model.network import policies
 from kubefort.model.reports import fixes
 from kubefort.model.reports.crash_signatures import termination_log
 from kubefort.model.reports.fixes import argument
@@ -100,6 +101,8 @@ def installed(coordinator: Coordinator, *, essential: bool) -> tuple[AddonWorklo
         # Another pod network may replace kube-proxy. The routed one cannot.
         is_required = cluster.pod_network == "routed"
         to_check.append(AddonWorkload("DaemonSet", SYSTEM, PROXY, if_missing="error" if is_required else None))
+    if cluster.network_policies == "enforced":
+        to_check.append(AddonWorkload("DaemonSet", SYSTEM, policies.WORKLOAD))
     if cluster.dns != "none":
         to_check.append(COREDNS)
     if essential:

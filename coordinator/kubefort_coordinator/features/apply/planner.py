@@ -221,7 +221,8 @@ def _index_for_addons(operations: list[version.Step], to_install: list[Addon], c
     for index, (_, step) in enumerate(operations):
         if not isinstance(step, ConfigureArguments):
             continue
-        deleted_components = turned_off(cluster, step.fields)
+        # The enforcer of network policies goes first, so that it never runs together with its replacement.
+        deleted_components = set(turned_off(cluster, step.fields)) - {"network-policies"}
         if not deleted_components or not to_install:
             continue
         has_conflict = any(own_objects.displaces(coordinator, addon, deleted_components) for addon in to_install)

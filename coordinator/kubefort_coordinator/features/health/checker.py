@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.background import Latest
-from kubefort_coordinator.features.health import cluster, hosts
+from kubefort_coordinator.features.health import cluster, hosts, network_policies
 from kubefort_coordinator.features.health.hosts import AnswerTimeouts
 
 LIVE_WORKERS = 20
@@ -90,6 +90,7 @@ class Checker:
         else:
             problems += api.problems
         # The hosts' problems are added only now, because the state of CoreDNS decides how severe a DNS failure is.
+        host_problems = network_policies.with_unprotected_hosts(host_problems, api.policy_names)
         problems += await cluster.downgrade_dns_failures(coordinator, api.states, host_problems)
 
         if never_checked:

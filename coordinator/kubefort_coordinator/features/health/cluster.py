@@ -10,7 +10,6 @@ import msgspec
 from kubefort import findings
 from kubefort.errors import KubefortError, TimedOut
 from kubefort.model.reports.health import Finding
-from kubefort.model.settings.named_addons import is_enforcer
 from kubefort.system.retry import within
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -21,8 +20,8 @@ from kubefort_coordinator.features.addons import own_objects as core
 from kubefort_coordinator.features.addons import readiness as addons
 from kubefort_coordinator.features.addons.memory import CoreObjects
 from kubefort_coordinator.features.addons.readiness import COREDNS, SYSTEM, AddonState
-from kubefort_coordinator.features.health import extensions, nodes
-from kubefort_coordinator.features.health.network import check_pod_subnets, check_policies, has_enforcer
+from kubefort_coordinator.features.health import extensions, network_policies, nodes
+from kubefort_coordinator.features.health.network import check_pod_subnets
 
 REQUEST_TIMEOUT_S = 4.0
 """For one request to one API server; the client then tries the next server."""
@@ -44,11 +43,15 @@ class Background:
 
 
 class ApiResult(NamedTuple):
-    """`timed_out` means that the only problem is that the API did not answer in time."""
+    """`timed_out` means that the only problem is that the API did not answer in time.
+
+    `policy_names` are some of the network policies that should be enforced.
+    """
 
     states: Sequence[AddonState]
     problems: Sequence[Finding]
     timed_out: bool = False
+    policy_names: Sequence[str] = ()
 
 
 Depth = Literal["quick", "thorough", "background"]
@@ -95,7 +98,7 @@ async def _read_api(
     api = await ready_client(coordinator)
     pod_network = coordinator.records.require_cluster().cluster.pod_network
     installed = addons.installed(coordinator, essential=depth == "background")
-    states, node_problems, setup_problems, extension_problems, _ = await asyncio.gather(
+    states, node_problems, setup, extension_problems, _ = await asyncio.gather(
         asyncio.gather(*(addons.check(api, addon, away=disconnected) for addon in installed)),
         nodes.check_nodes(
             api,
@@ -105,7 +108,7 @@ async def _read_api(
             pressured=coordinator.memory(Background).pressured_nodes,
             disconnected=disconnected,
         ),
-        _check_operator_setup(coordinator, api, depth, pod_network, len(enrolled)),
+        _check_operator_setup(coordinator, api, depth, len(enrolled)),
         extensions.check(api),
         # This leaves its result in the memory CoreObjects.
         core.check(coordinator, api, permissions=depth != "quick"),
@@ -114,22 +117,20 @@ async def _read_api(
     # A workload that was deleted is reported once, as a missing object.
     missing_names = set(map(str, missing))
     addon_problems = [state.problem for state in states if state.problem and str(state.addon) not in missing_names]
-    problems = [*node_problems, *core.problems(missing), *extension_problems, *setup_problems, *addon_problems]
-    return ApiResult(states, problems)
+    problems = [*node_problems, *core.problems(missing), *extension_problems, *setup.problems, *addon_problems]
+    return ApiResult(states, problems, policy_names=setup.policy_names)
 
 
 async def _check_operator_setup(
-    coordinator: Coordinator, api: KubernetesClient, depth: Depth, pod_network: str, host_count: int
-) -> list[Finding]:
+    coordinator: Coordinator, api: KubernetesClient, depth: Depth, host_count: int
+) -> ApiResult:
     """Report edited add-ons, network policies that nothing enforces, and pod subnets that are nearly full."""
     if depth == "background":
-        return []
-    policy_problems, _ = await asyncio.gather(check_policies(api, pod_network), drift.check(coordinator, api))
+        return ApiResult([], [])
     settings = coordinator.records.require_cluster().cluster
-    # If an add-on is meant to enforce the policies, its absence is reported as an error of that add-on.
-    if any(map(is_enforcer, settings.all_addons)):
-        policy_problems = []
-    return [*drift.problems(coordinator), *policy_problems, *check_pod_subnets(settings, host_count)]
+    policies, _ = await asyncio.gather(network_policies.check(api, settings), drift.check(coordinator, api))
+    problems = [*drift.problems(coordinator), *policies.problems, *check_pod_subnets(settings, host_count)]
+    return ApiResult([], problems, policy_names=policies.names)
 
 
 async def ready_client(coordinator: Coordinator) -> KubernetesClient:
@@ -201,11 +202,11 @@ async def _dns_excuse(coordinator: Coordinator, coredns: AddonState, reason: str
 
 
 async def _has_network_policies(coordinator: Coordinator, *, routed: bool) -> bool:
-    """Return whether kube-system has network policies in force. The `routed` pod network needs an add-on for that."""
+    """Return whether kube-system has network policies in force. The `routed` pod network needs an enforcer for that."""
 
     async def read(api: KubernetesClient) -> bool:
         policies = await api.list("NetworkPolicy", SYSTEM, "networking.k8s.io/v1")
-        return bool(policies) and (not routed or await has_enforcer(api))
+        return bool(policies) and (not routed or bool(await network_policies.find_enforcer(api)))
 
     try:
         return await within(REQUEST_TIMEOUT_S, read(_client(coordinator)))

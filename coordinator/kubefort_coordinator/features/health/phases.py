@@ -35,6 +35,8 @@ TIMEOUTS_S = {
     findings.ADDON_UNSCHEDULABLE.id: 20.0,
     # Pods may be pulling images.
     findings.ADDON_NOT_READY.id: 300.0,
+    # The enforcer is Ready before it has read the API.
+    findings.POLICY_ENFORCER_DOWN.id: 120.0,
     findings.NO_SERVICE_ROUTE.id: 0.0,
     findings.CONNECTIVITY_NOT_CHECKED.id: 0.0,
 }
@@ -47,6 +49,7 @@ RESOLVED_S = 30.0
 
 _FATAL = {
     findings.ADDON_NOT_READY.id: True,
+    findings.POLICY_ENFORCER_DOWN.id: True,
     findings.ADDON_UNSCHEDULABLE.id: False,
     findings.LOCAL_DNS_FAILED.id: False,
     findings.HEALTH_UNKNOWN.id: True,

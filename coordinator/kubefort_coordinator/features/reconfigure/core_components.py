@@ -1,4 +1,4 @@
-"""Delete kube-proxy or CoreDNS when the settings turn it off."""
+"""Delete kube-proxy, CoreDNS or the enforcer of network policies when the settings turn it off."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -6,18 +6,20 @@ from functools import partial
 from typing import ClassVar
 
 from kubefort.kubeadm.proxy import proxy_mode
+from kubefort.model.network.policies import WORKLOAD
 from kubefort.model.settings.cluster import Cluster
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.helm_release import release_of
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import disruption_budget
+from kubefort_coordinator.core.clients.kubernetes.objects.shapes import RBAC
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import with_fields
 from kubefort_coordinator.core.engine.phase import Outcome, Phase
 from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
-CORE_COMPONENTS = frozenset({"kube-proxy", "coredns"})
+CORE_COMPONENTS = frozenset({"kube-proxy", "coredns", "network-policies"})
 """Components that Kubernetes rolls out itself."""
 
 
@@ -29,6 +31,8 @@ def turned_off(old: Cluster, fields: Mapping[str, object]) -> list[str]:
         names.append("kube-proxy")
     if old.dns != "none" and new.dns == "none":
         names.append("coredns")
+    if old.network_policies == "enforced" and new.network_policies != "enforced":
+        names.append("network-policies")
     return names
 
 
@@ -62,6 +66,11 @@ def deletions(coordinator: Coordinator, fields: Mapping[str, object]) -> list[wr
         budget = disruption_budget()
         unused.append(ObjectRef(budget["apiVersion"], budget["kind"], budget["metadata"]["name"], "kube-system"))
         unused.append(ObjectRef("apps/v1", "Deployment", "coredns", "kube-system"))
+    if "network-policies" in components:
+        unused.append(ObjectRef("apps/v1", "DaemonSet", WORKLOAD, "kube-system"))
+        unused.append(ObjectRef(RBAC, "ClusterRoleBinding", WORKLOAD, ""))
+        unused.append(ObjectRef(RBAC, "ClusterRole", WORKLOAD, ""))
+        unused.append(ObjectRef("v1", "ServiceAccount", WORKLOAD, "kube-system"))
 
     owned_by_addons = set()
     for addon in ADDON_TABLE.all(coordinator.records):

@@ -39,7 +39,7 @@ from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyO
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.nodes.labels import LabelNode
-from kubefort_coordinator.features.reconfigure import evictions, node_pools
+from kubefort_coordinator.features.reconfigure import evictions, network_policies, node_pools
 from kubefort_coordinator.features.reconfigure.cert_sans import AddCertSANs, RemoveCertSANs
 from kubefort_coordinator.features.reconfigure.control_plane_taint import AdmitWorkloads, taint_writes
 from kubefort_coordinator.features.reconfigure.core_components import (
@@ -132,6 +132,8 @@ def _preparation_phases(arguments: ConfigureArguments, coordinator: Coordinator,
         planned.append(writes.TryWrites(writes=partial(_required_writes, arguments, coordinator, is_repair=is_repair)))
     if fields.get("bgp"):
         planned.append(CheckBgp(arguments=arguments))
+    if fields.get("network_policies") == "enforced":
+        planned.append(network_policies.CheckEnforcer(skipped=arguments.skipped))
 
     for name, change in node_pools.split_node_changes(arguments, coordinator).before_rollout.items():
         planned.append(LabelNode(name, change))
@@ -158,7 +160,7 @@ def _completion_phases(arguments: ConfigureArguments, *, is_repair: bool) -> lis
     fields = arguments.fields
     planned: list[Phase] = []
 
-    if "kube_proxy" in fields or "dns" in fields:
+    if "kube_proxy" in fields or "dns" in fields or "network_policies" in fields:
         planned.append(RemoveCoreComponents(fields=fields))
     if "control_plane_workloads" in fields:
         planned.append(AdmitWorkloads(fields=fields))
@@ -180,6 +182,8 @@ def _completion_phases(arguments: ConfigureArguments, *, is_repair: bool) -> lis
     if _affects_core_components(arguments):
         planned.append(ApplyCoreComponents(is_repair=is_repair))
         planned.append(WaitForKubeProxy(max_unavailable=arguments.max_unavailable))
+    if fields.get("network_policies") == "enforced":
+        planned.append(network_policies.WaitForEnforcement(skipped=arguments.skipped))
     return planned
 
 
@@ -237,7 +241,7 @@ def _may_change_kubeadm_config(arguments: ConfigureArguments) -> bool:
 
 
 def _affects_core_components(arguments: ConfigureArguments) -> bool:
-    """Return whether the change affects kube-proxy or CoreDNS."""
+    """Return whether the change affects kube-proxy, CoreDNS or the enforcer of network policies."""
     return not CORE_COMPONENTS.isdisjoint(affected_components(arguments))
 
 
@@ -326,7 +330,12 @@ async def consequences(arguments: ConfigureArguments, coordinator: Coordinator) 
     # Only the operator knows whether an add-on replaces kube-proxy or CoreDNS.
     purposes = {"kube-proxy": "reach Services", "coredns": "resolve names"}
     for name in turned_off(old, arguments.fields):
-        losses.append(Loss("service", f"{name} is deleted: pods cannot {purposes[name]} unless a replacement runs"))
+        if name in purposes:
+            message = f"{name} is deleted: pods cannot {purposes[name]} unless a replacement runs"
+        else:
+            message = "network policies lose their effect: all pods can reach each other unless another enforcer runs"
+        losses.append(Loss("service", message))
+    losses += await network_policies.losses(coordinator, old, new)
 
     if new.profile == "cis" and old.profile != "cis":
         message = (

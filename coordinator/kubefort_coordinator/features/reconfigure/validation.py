@@ -19,6 +19,7 @@ from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
 from kubefort_coordinator.core.checks import bgp_peers, runtimes
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.desired.images import require_images
 from kubefort_coordinator.features.nodes import labels
 from kubefort_coordinator.features.reconfigure import node_pools
 from kubefort_coordinator.features.reconfigure.effects import (
@@ -50,6 +51,8 @@ def check_settings(arguments: ConfigureArguments, coordinator: Coordinator, vers
     require_agents_that_read(new, coordinator)
     if "bgp" in arguments.fields:
         bgp_peers.require(new, coordinator.hosts.members(), arguments.nodes)
+    if "network_policies" in arguments.fields:
+        require_images(new, coordinator.bundles.artifacts(new.kubernetes_version))
     if "container_runtime" in arguments.fields:
         runtimes.require_source(coordinator, new.container_runtime)
 

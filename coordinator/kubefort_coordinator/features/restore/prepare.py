@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.api import bundle_admission, claims
 from kubefort_coordinator.core.api.enrolment import check_families, check_unique
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.load_balancers import require_image
+from kubefort_coordinator.core.desired.images import require_images
 from kubefort_coordinator.core.desired.render import (
     defaults_for_new_host,
     free_pod_index,
@@ -503,7 +503,7 @@ async def _add_bundles(coordinator: Coordinator, request: RestoreRequest, host: 
             notes = (_WORKERS_PAUSED_NOTE,)
         await bundle_admission.add(coordinator, directory)
     cluster = coordinator.records.require_cluster().cluster
-    require_image(cluster, coordinator.bundles.artifacts(cluster.kubernetes_version))
+    require_images(cluster, coordinator.bundles.artifacts(cluster.kubernetes_version))
     units = [name for name, mode in run_modes(cluster, host).items() if mode == "systemd"]
     coordinator.bundles.require_binaries(cluster.kubernetes_version, units)
     return notes

@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Iterable
 
+from kubefort.kubeadm.names import PROXY
 from kubefort.model.document import Object
 
 from kubefort_coordinator.core.clients.kubernetes import managed_fields
@@ -63,8 +64,8 @@ def with_owners_fields(wanted: Object, live: Object) -> Object:
     _keep_placement(pod, live_pod)
     if wanted["kind"] == "Deployment":
         _keep_volumes(pod, live_pod)
-    else:
-        # This is kube-proxy's DaemonSet. Whatever the owner's placement, it stays off hosts that run their own proxy.
+    elif wanted["metadata"]["name"] == PROXY:
+        # Whatever the owner's placement, kube-proxy stays off hosts that run their own proxy.
         pod["affinity"] = without_converted_nodes(pod.get("affinity") or {})
     return merged
 

@@ -24,7 +24,7 @@ from kubefort_coordinator.core.artifacts.flag_names import try_flags
 from kubefort_coordinator.core.checks import runtimes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
-from kubefort_coordinator.core.desired.load_balancers import require_image
+from kubefort_coordinator.core.desired.images import require_images
 from kubefort_coordinator.core.desired.render import running_version, version_of
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import (
@@ -286,7 +286,7 @@ def check_bundle(
             "recreate it with `kfctl bundle create`, then run `kfctl bundle add DIRECTORY`",
         )
     require_systemd_binaries(coordinator, cluster, version)
-    require_image(in_version(cluster, version), artifacts)
+    require_images(in_version(cluster, version), artifacts)
     addon_names = [addon.name for addon in record.cluster.all_addons]
     bundles.require_addons(version, record.cluster.kubernetes_version, addon_names)
 

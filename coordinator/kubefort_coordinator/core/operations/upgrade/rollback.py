@@ -22,7 +22,7 @@ from kubefort_coordinator.core import rollout
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags
 from kubefort_coordinator.core.checks import etcd_members, host_health
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.load_balancers import require_image
+from kubefort_coordinator.core.desired.images import require_images
 from kubefort_coordinator.core.desired.render import version_of
 from kubefort_coordinator.core.desired.version_overrides import etcd_version
 from kubefort_coordinator.core.engine.phase import Phase
@@ -161,7 +161,7 @@ def _require_runnable(coordinator: Coordinator, version: str) -> None:
     """Raise Refused or InvalidInput if `version` cannot run with the settings, which may be newer than the upgrade."""
     cluster = in_version(coordinator.records.require_cluster().cluster, version)
     require_systemd_binaries(coordinator, cluster, version)
-    require_image(cluster, coordinator.bundles.artifacts(version))
+    require_images(cluster, coordinator.bundles.artifacts(version))
     require_known_flags(cluster, coordinator.bundles)
 
 

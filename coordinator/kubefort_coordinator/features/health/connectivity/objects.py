@@ -11,7 +11,7 @@ from kubefort.model.text import abridged, one_line, quoted
 
 from kubefort_coordinator.core.agents.connectivity_results import FailedStep
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, NotServed
-from kubefort_coordinator.features.health.network import has_enforcer
+from kubefort_coordinator.features.health.network_policies import find_enforcer
 
 RUN = "kubefort.io/check"
 """The label that has the name of the run."""
@@ -202,7 +202,7 @@ def _images(spec: Object) -> list[tuple[str, str]]:
 async def policy_in(api: KubernetesClient, namespace: str, *, routed: bool) -> str | None:
     """Name an enforced network policy that can apply to pods in a namespace, or return None.
 
-    The `routed` pod network enforces policies only with an add-on.
+    The `routed` pod network enforces policies only while an enforcer runs.
     """
     queries = [(kind, namespace, version) for kind, version in _POLICIES]
     queries += [(kind, "", version) for kind, version in _CLUSTER_POLICIES]
@@ -211,7 +211,7 @@ async def policy_in(api: KubernetesClient, namespace: str, *, routed: bool) -> s
             policies = await api.list(kind, policy_namespace, version)
             if not policies:
                 continue
-            if routed and not await has_enforcer(api):
+            if routed and not await find_enforcer(api):
                 return None
             name = policies[0]["metadata"]["name"]
             return f"{kind} {policy_namespace}/{name}" if policy_namespace else f"{kind} {name}"

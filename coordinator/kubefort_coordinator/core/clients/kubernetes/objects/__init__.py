@@ -17,6 +17,7 @@ from kubefort_coordinator.core.clients.kubernetes.objects.configuration import (
 )
 from kubefort_coordinator.core.clients.kubernetes.objects.coredns import coredns
 from kubefort_coordinator.core.clients.kubernetes.objects.kube_proxy import kube_proxy
+from kubefort_coordinator.core.clients.kubernetes.objects.network_policies import enforcer
 from kubefort_coordinator.core.clients.kubernetes.objects.rbac import rbac
 
 
@@ -53,6 +54,8 @@ def addon_objects(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Objec
     objects: list[Object] = []
     if proxy_mode(cluster) != "none":
         objects += kube_proxy(cluster, artifacts)
+    if cluster.network_policies == "enforced":
+        objects += enforcer(cluster, artifacts)
     if cluster.dns != "none":
         objects += coredns(cluster, version_rules, artifacts)
     return objects

@@ -1,0 +1,56 @@
+"""Read from the kernel whether network policies are enforced. The enforcer's pod is Ready even if they are not.
+
+The rules are read with netlink, because the host's nft may be too old to print them, and pyroute2 cannot filter them.
+"""
+
+import errno
+from pathlib import Path
+
+from kubefort.model.network.policies import QUEUE, TABLE
+from kubefort.system.files import text_or_empty
+from kubefort.system.process import run
+
+from kubefort_agent import raw_netlink
+
+QUEUES = "/proc/net/netfilter/nfnetlink_queue"
+"""Has a line for each queue that a process has bound, which starts with the queue's number."""
+_CHAIN = "postrouting"
+"""The table exists from the enforcer's start. This chain is added once the enforcer has read all policies."""
+
+# linux/netfilter/nf_tables.h
+_GET_RULE = 10 << 8 | 7
+_INET_FAMILY = bytes((1, 0, 0, 0))  # struct nfgenmsg
+_RULE_TABLE = 1
+_RULE_CHAIN = 2
+_RULE_EXPRESSIONS = 4
+_EXPRESSION_NAME = 1
+
+
+def is_queue_bound(root: Path) -> bool:
+    """Return whether a process gives verdicts on the packets in the enforcer's queue."""
+    lines = text_or_empty(root / QUEUES.lstrip("/"), FileNotFoundError).splitlines()
+    return any(line.split()[:1] == [str(QUEUE)] for line in lines)
+
+
+def has_rules(expression: str = "queue") -> bool:
+    """Return whether the enforcer's table has a rule with this kind of nftables expression. Raises OSError."""
+    table = raw_netlink.attribute(_RULE_TABLE, f"{TABLE}\0".encode())
+    chain = raw_netlink.attribute(_RULE_CHAIN, f"{_CHAIN}\0".encode())
+    request = raw_netlink.message(_GET_RULE, raw_netlink.DUMP, _INET_FAMILY + table + chain)
+    wanted = raw_netlink.attribute(_EXPRESSION_NAME, f"{expression}\0".encode())
+    try:
+        rules = [
+            raw_netlink.attributes(reply[len(_INET_FAMILY) :])
+            for reply in raw_netlink.query(raw_netlink.NETFILTER, request)
+        ]
+    except OSError as error:
+        if error.errno == errno.ENOENT:
+            return False
+        raise
+    return any(wanted in rule.get(_RULE_EXPRESSIONS, b"") for rule in rules)
+
+
+async def remove_table() -> None:
+    """Remove the table, which the enforcer leaves behind when it stops. Raises CommandFailed."""
+    script = f"add table inet {TABLE}\ndelete table inet {TABLE}\n"
+    await run("nft", "-f", "-", stdin=script.encode(), timeout=10.0)

@@ -1,0 +1,36 @@
+"""The names that the enforcer of network policies has in bundles, in the Kubernetes API and in the kernel.
+
+The enforcer is upstream's kube-network-policies. Its nftables rules send the first packet of each connection of a pod
+that a policy selects to a queue, where the process gives a verdict. While no process has the queue, packets pass.
+"""
+
+from collections.abc import Collection
+from typing import Literal
+
+from kubefort.errors import Refused
+
+PolicyMode = Literal["enforced", "ignored", "unmanaged"]
+
+IMAGE_NAME = "kube-network-policies"
+IMAGE = "registry.k8s.io/networking/kube-network-policies:v1.2.0"
+"""docs/reference/package.md says where the tag was confirmed."""
+
+WORKLOAD = "kubefort-network-policies"
+"""The name of the DaemonSet and its RBAC objects. It differs from upstream's, so no add-on has the same objects."""
+
+TABLE = "kube-network-policies"
+"""The nftables table, in the family inet. The enforcer has no flag for it."""
+QUEUE = 98
+
+KERNEL_CHECK = "NetworkPolicies"
+"""The name of the preflight check."""
+TURN_OFF = "set `networkPolicies: ignored` in cluster.yaml, or pass --network-policies=ignored to `kfctl init`"
+
+
+def require_image(version: str, image_names: Collection[str]) -> None:
+    """Raise Refused unless the enforcer is among the images of the bundle for a Kubernetes version."""
+    if IMAGE_NAME not in image_names:
+        raise Refused(
+            f"the bundle for {version} has no {IMAGE_NAME} image, which `networkPolicies: enforced` needs",
+            f"recreate it with `kfctl bundle create {version}`; to allow all traffic between pods instead,\n{TURN_OFF}",
+        )
