@@ -95,6 +95,7 @@ def main() -> int:
     with Lab("bench-tenant") as lab:
         operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 1, with_vip=False)
         services.configure(operator, 10)
+        operator.settings["networkPolicies"] = "unmanaged"  # an attack tries to hide that nothing enforces a policy
         operator.build()
         services.publish(operator)
         result = measure(operator, groups, repeat=os.environ.get("ALONE") != "0")

@@ -27,7 +27,6 @@ URLS = (
 """Something small from each site that `kfctl bundle create` downloads from."""
 ADDON_URLS = (
     "https://kubernetes-sigs.github.io/metrics-server/index.yaml",
-    "https://raw.githubusercontent.com/kubernetes-sigs/kube-network-policies/v1.1.1/install.yaml",
     "https://ghcr.io/v2/",
     "https://registry-1.docker.io/v2/",
 )

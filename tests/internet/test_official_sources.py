@@ -13,7 +13,7 @@ import yaml
 
 from tests.lab import Lab
 from tests.support.cluster import online
-from tests.support.cluster.operator import ADMIN, CLUSTER_FILE, Operator
+from tests.support.cluster.operator import ADMIN, CLUSTER_FILE, NO_ENFORCER, Operator
 from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.timeout(2400)
@@ -46,7 +46,7 @@ def test_pod_network_example(operator: Operator, example: str) -> None:
 
 @pytest.mark.timeout(4 * 3600)
 def test_conformance(operator: Operator, tmp_path: Path) -> None:
-    online.create(operator)
+    online.create(operator, NO_ENFORCER)  # it has no test of NetworkPolicy, and must run on any kernel
     kubeconfig, results = tmp_path / "kubeconfig", LOGS / "conformance"
     kubeconfig.write_text(operator.first.read(ADMIN))
     results.mkdir(parents=True, exist_ok=True)

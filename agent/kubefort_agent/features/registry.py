@@ -7,6 +7,7 @@ from kubefort_agent.features.bgp.before_shutdown import ShutdownWatcher
 from kubefort_agent.features.bgp.session_status import BgpWatcher
 from kubefort_agent.features.healing.kubelet_state import KubeletWatcher
 from kubefort_agent.features.healing.pod_leftovers import LeftoverWatcher
+from kubefort_agent.features.healing.policy_enforcer import PolicyEnforcerWatcher
 from kubefort_agent.features.healing.runtime_damage import ContainerdWatcher, DockerWatcher
 from kubefort_agent.features.health.certificates import CertificateWatcher
 from kubefort_agent.features.health.disks import DiskWatcher, EtcdDataWatcher
@@ -29,6 +30,7 @@ WATCHERS: tuple[type[HostWatcher], ...] = (
     ContainerdWatcher,
     DockerWatcher,
     LeftoverWatcher,
+    PolicyEnforcerWatcher,
     HealthWatcher,
     CertificateWatcher,
     DiskWatcher,

@@ -18,7 +18,7 @@ from tests.lab import Host, Lab, artifacts, bundle, debian, each, proxy
 from tests.lab.shell import run, until
 from tests.support import ansible
 from tests.support.cluster import checks
-from tests.support.cluster.operator import BUNDLE, Operator, package
+from tests.support.cluster.operator import BUNDLE, NO_ENFORCER, Operator, package
 from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.timeout(900)
@@ -76,7 +76,7 @@ class Controller:
             "ansible_user": "deploy",
             "ansible_ssh_private_key_file": str(self.directory / "key"),
             "kubefort_package": str(package()),
-            "kubefort_init_flags": ["--vip", self.operator.vip, "--bundle", BUNDLE],
+            "kubefort_init_flags": ["--vip", self.operator.vip, "--bundle", BUNDLE, NO_ENFORCER],
             **variables,
         }
         for group, members in (("control_plane", self.operator.control_planes), ("workers", self.operator.workers)):

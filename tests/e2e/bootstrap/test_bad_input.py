@@ -13,11 +13,11 @@ from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.errors import FAILED, INTERRUPTED, UNREACHABLE, fails
-from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, Operator
+from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, JOIN, NO_ENFORCER, Operator
 
 pytestmark = pytest.mark.timeout(1800)
 VERSION = CURRENT
-INIT = ("kfctl", "init", f"--bundle={BUNDLE}")
+INIT = ("kfctl", "init", f"--bundle={BUNDLE}", NO_ENFORCER)
 
 
 @pytest.fixture(scope="module")
@@ -52,11 +52,29 @@ def reset_two(operator: Operator, two: Host) -> None:
 # -- kfctl init
 
 
+def test_init_changes_nothing_if_it_could_not_enforce_policies(one: Host) -> None:
+    """The bundle gets no image of the enforcer, so the result does not depend on this machine's kernel."""
+    manifest = json.loads(one.read(f"{BUNDLE}/manifest.json"))
+    manifest["artifacts"] = [item for item in manifest["artifacts"] if item["name"] != "kube-network-policies"]
+    one.run("cp", "-r", "--reflink=auto", BUNDLE, "/root/older")
+    one.write("/root/older/manifest.json", json.dumps(manifest))
+    fails(one, "kfctl", "init", "--bundle=/root/older", says=("networkPolicies: ignored", NO_ENFORCER))
+    assert not one.exists("/etc/kubefort/kfctl.json")
+    one.run("rm", "-r", "/root/older")
+
+
 def test_init_rejects_corrupt_bundle(one: Host, operator: Operator) -> None:
     one.run("cp", "-r", "--reflink=auto", BUNDLE, "/root/corrupt")
     one.run("dd", "if=/dev/urandom", "of=/root/corrupt/images/etcd.tar", "bs=1k", "count=1", "seek=9", "conv=notrunc")
     fails(one, "kfctl", "verify", "/root/corrupt", says=("etcd.tar", "damaged|checksum"))
-    fails(one, "kfctl", "init", "--bundle=/root/corrupt", says=("etcd.tar", "damaged", "copy the bundle again"))
+    fails(
+        one,
+        "kfctl",
+        "init",
+        "--bundle=/root/corrupt",
+        NO_ENFORCER,
+        says=("etcd.tar", "damaged", "copy the bundle again"),
+    )
     one.run("rm", "-r", "/root/corrupt")
 
 

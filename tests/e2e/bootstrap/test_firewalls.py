@@ -60,6 +60,7 @@ def is_open(address: str, port: int) -> bool:
 @pytest.fixture(scope="module")
 def operator(lab: Lab) -> Iterator[Operator]:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 1, 1)
+    operator.settings["networkPolicies"] = "unmanaged"
     with operator.steps.step("install the firewalls"):
         each(prepare, operator.hosts)
     yield operator
@@ -103,7 +104,9 @@ def test_routes_and_rules_survive_the_services_of_the_host(operator: Operator) -
 def test_unenforced_network_policy_is_reported(operator: Operator) -> None:
     policy = b"{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, spec: {podSelector: {}}}"
     operator.kubectl("apply", "-f", "-", stdin=b"---\n" + policy)
-    assert "NetworkPolicyNotEnforced" in operator.first.run("kfctl", "doctor", "-o", "json", check=False)
+    code, output = operator.first.run_coded("kfctl", "status", "-o", "json", check=False)
+    operator.kubectl("delete", "networkpolicy", "deny")
+    assert (code, "NetworkPolicyNotEnforced" in output) == (1, True), output
 
 
 def test_ports_are_open_after_a_reboot_without_the_agent(operator: Operator) -> None:

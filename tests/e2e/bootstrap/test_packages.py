@@ -1,5 +1,6 @@
 """Install, upgrade (while the cluster runs), remove and purge the packages on bookworm and trixie. Run in order."""
 
+import dataclasses
 import json
 import re
 from pathlib import Path
@@ -82,7 +83,7 @@ def test_package_upgrade_restarts_no_component(operator: Operator, newer: Path) 
     host = operator.first
     host.put(package(last_release_packages()), "/root/last.deb")
     host.run("dpkg", "--install", "/root/last.deb", timeout=180)
-    operator.init()
+    dataclasses.replace(operator, packages=last_release_packages()).init()
     checks.nodes_ready(operator)
     checks.system_pods_ready(operator)
     upgrade_package(operator, package(), __version__)

@@ -8,7 +8,7 @@ from tests.lab import Host, Lab
 from tests.lab.artifacts import CURRENT
 from tests.support.cluster import checks, leftovers
 from tests.support.cluster.drift import LATER, Case, assert_corrected
-from tests.support.cluster.operator import BUNDLE, Operator
+from tests.support.cluster.operator import BUNDLE, NO_ENFORCER, Operator
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -162,5 +162,5 @@ def test_reset_leaves_nothing_and_init_works_again(operator: Operator, host: Hos
     host.run("sed", "-i", "/^.dev.sdx/d", "/etc/fstab")  # added by a drift case; the reset uncommented it
     found = leftovers.differences(before, leftovers.snapshot(host))
     assert not found, "\n".join(found)
-    host.run("kfctl", "init", f"--bundle={BUNDLE}", timeout=600)
+    host.run("kfctl", "init", f"--bundle={BUNDLE}", NO_ENFORCER, timeout=600)
     checks.nodes_ready(operator, 180)

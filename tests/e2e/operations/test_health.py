@@ -36,7 +36,7 @@ def set_corefile(operator: Operator, directive: str) -> None:
 
 
 def test_init_fails_while_coredns_crashes(operator: Operator) -> None:
-    with BackgroundCommand(operator.first, "kfctl", "init", f"--bundle={BUNDLE}", f"--vip={operator.vip}") as init:
+    with BackgroundCommand(operator.first, *operator.init_command()) as init:
         set_corefile(operator, DIRECTIVE)
         code, output = init.wait(300)
     print(output)

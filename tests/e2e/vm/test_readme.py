@@ -1,6 +1,7 @@
 """The README's commands for one host run as they are written, after plain `su`, on a Debian 13 without a runtime.
 
-The sites are a local copy. `kfctl init` gets one more flag, because the default Kubernetes version is not packaged.
+The sites are a local copy. `kfctl init` gets two more flags, because neither the default Kubernetes version nor the
+enforcer of network policies is packaged.
 To debug in a few minutes, run only the container: `pytest -s tests/e2e/vm/test_readme.py -k container`.
 """
 
@@ -14,7 +15,7 @@ from tests.lab.artifacts import CURRENT
 from tests.lab.vm import VirtualMachine
 from tests.support.cluster import checks, kernel, sites
 from tests.support.cluster.bare_host import PURGE
-from tests.support.cluster.operator import Operator, package
+from tests.support.cluster.operator import NO_ENFORCER, Operator, package
 from tests.support.paths import REPOSITORY
 
 pytestmark = pytest.mark.timeout(7200)
@@ -63,12 +64,13 @@ def test_the_commands_for_one_host(lab: Lab, kind: str, tmp_path: Path) -> None:
     host = bare_host(lab, kind)
     operator = Operator(lab, "trixie", CURRENT, [host], [])
     minor_version = CURRENT.rpartition(".")[0]
+    init = f"kfctl init --kubernetes-version {minor_version} {NO_ENFORCER}"
     with sites.serving_sites(host, CURRENT, tmp_path) as served:
         if isinstance(host, VirtualMachine):
             host.slow_down_clock()  # only now, or the sites' certificate would be in the host's future
         for command in commands:
             with operator.steps.step(command):
-                print(after_su(host, command.replace("kfctl init", f"kfctl init --kubernetes-version {minor_version}")))
+                print(after_su(host, command.replace("kfctl init", init)))
     assert served.used == set(sites.NAMES)
 
     timeout = 120 * host.time_factor

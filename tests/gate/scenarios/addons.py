@@ -9,7 +9,6 @@ from tests.lab import Lab
 from tests.support.cluster import checks, online, services
 from tests.support.cluster.operator import Operator
 
-ADDONS = [{"name": "metrics-server"}, {"name": "local-path"}, {"name": "kube-network-policies"}]
 NAME = "add-ons"
 
 
@@ -43,8 +42,7 @@ def _shell(operator: Operator, pod: str, script: str) -> str:
 
 
 def a_policy_denies_a_connection(operator: Operator) -> None:
-    """Add the enforcer, and compare two clients on one node. A failed `kubectl exec` never counts as a denial."""
-    operator.change({"addons": ADDONS}, timeout=900)
+    """Compare two clients on one node, with the default enforcer. A failed `kubectl exec` never counts as a denial."""
     client_node, server_node = (host.name for host in operator.workers)
     _, server_address = checks.echo_pods(operator)[server_node]
     clients = ("friend", "other")

@@ -8,23 +8,28 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from kubefort.migrations import last_release
+
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.shell import LabError, until
 from tests.support.cluster.background_command import BackgroundCommand
 from tests.support.cluster.steps import Steps
 from tests.support.paths import REPOSITORY
 
+DIST = REPOSITORY / "dist"
 PYTHON = "/usr/lib/kubefort/bin/python"
 ADMIN = "/etc/kubernetes/admin.conf"
 BUNDLE = "/root/bundle"
 CLUSTER_FILE = "/root/cluster.yaml"
 CHANGE_FILE = "/root/change.yaml"
+NO_ENFORCER = "--network-policies=ignored"
+"""For a test that runs `kfctl init` itself. See `Operator.enforces_policies`."""
 AFTER_SU = {"PATH": "/usr/local/bin:/usr/bin:/bin"}
 """The environment of root after `su` without `-` on Debian, which lacks the sbin directories."""
 JOIN = re.compile(r"kfctl join \S+ --token \S+ --ca-cert-hash \S+")
 
 
-def package(directory: Path = REPOSITORY / "dist") -> Path:
+def package(directory: Path = DIST) -> Path:
     """Return the .deb for this machine that `make deb` built."""
     architecture = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
     found = sorted(directory.glob(f"kubefort_*_{architecture}.deb"))
@@ -44,6 +49,8 @@ class Operator:
         service_addresses: The range of addresses for Services of type LoadBalancer, or "" for none.
         packages: The directory with the Kubefort package to install.
         checks_status: Whether `kfctl status` must show no error straight after each `kfctl init` and `kfctl join`.
+        enforces_policies: Whether `networkPolicies` keeps its default. Otherwise it is `ignored`, because the lab's own
+            bundles lack the enforcer, and container hosts have this machine's kernel. `settings` overrides both.
     """
 
     lab: Lab
@@ -55,8 +62,9 @@ class Operator:
     steps: Steps = field(default_factory=Steps)
     settings: dict[str, Any] = field(default_factory=dict)
     service_addresses: str = ""
-    packages: Path = REPOSITORY / "dist"
+    packages: Path = DIST
     checks_status: bool = False
+    enforces_policies: bool = False
 
     @property
     def hosts(self) -> list[Host]:
@@ -110,7 +118,14 @@ class Operator:
 
     def init_command(self) -> list[str]:
         flags = {"bundle": BUNDLE, "vip": self.vip, "service-addresses": self.service_addresses}
+        flags["network-policies"] = self._policy_setting().get("networkPolicies", "")
         return ["kfctl", "init", *(f"--{name}={value}" for name, value in flags.items() if value)]
+
+    def _policy_setting(self) -> dict[str, str]:
+        if "networkPolicies" in self.settings:
+            return {"networkPolicies": self.settings["networkPolicies"]}
+        is_last_release = self.packages != DIST and last_release.is_its_package(package(self.packages).name)
+        return {} if self.enforces_policies or is_last_release else {"networkPolicies": "ignored"}
 
     def role(self, host: Host) -> str:
         return "worker" if host in self.workers else "control-plane"
@@ -180,6 +195,7 @@ class Operator:
             **({"vip": {"address": self.vip}} if self.vip else {}),
             **({"serviceLoadBalancer": {"addresses": [self.service_addresses]}} if self.service_addresses else {}),
             "hosts": [{"name": host.name, "role": self.role(host), "address": host.address} for host in self.hosts],
+            **self._policy_setting(),
             **self.settings,
         }
         return json.dumps(document, indent=1)

@@ -143,7 +143,8 @@ class _Watch:
             report = json.JSONDecoder().raw_decode(output)[0]
             for each in report if command == "doctor" else report["findings"]:
                 subject, text = each.get("subject", ""), f"{each['message']} {each.get('detail', '')}"
-                if each["severity"] == "error" and "zz-planted" not in text and not subject.startswith(f"{NAMESPACE}/"):
+                is_true = "zz-planted" in text or each["reason"] == "NetworkPolicyNotEnforced"
+                if each["severity"] == "error" and not is_true and not subject.startswith(f"{NAMESPACE}/"):
                     self.window.false_errors[" ".join((each["reason"], subject, *each.get("hosts", ())))] = text[:300]
                 elif {"WatcherFailed", "ControllerFailing"} & {each["reason"], subject}:
                     self.window.failures.append(each["message"][:200])

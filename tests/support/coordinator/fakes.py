@@ -19,7 +19,16 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 
 ARTIFACTS = {
     "binary": ("kubelet", "kubectl", "kubeadm", "crictl", "etcd", "etcdutl", "kube-apiserver", "kube-scheduler"),
-    "image": ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy", "etcd", "coredns", "pause"),
+    "image": (
+        "kube-apiserver",
+        "kube-controller-manager",
+        "kube-scheduler",
+        "kube-proxy",
+        "etcd",
+        "coredns",
+        "pause",
+        "kube-network-policies",
+    ),
 }
 
 ETCDUTL = b"""#!/bin/sh

@@ -6,6 +6,8 @@ import json
 import tarfile
 from pathlib import Path
 
+from kubefort.model.network import policies
+
 from tests.support.servers import mirror
 
 TAG = "3.5.16-0"
@@ -29,6 +31,12 @@ def image(architecture: str) -> mirror.Image:
 def push(url: str, repository: str, image_format: str = "oci") -> str:
     """Push the image as TAG, and return its digest."""
     return mirror.push(url, repository, TAG, {each: image(each) for each in ("arm64", "amd64")}, image_format)
+
+
+def push_enforcer(url: str) -> None:
+    """Push the image under the name of the enforcer of network policies, which every bundle gets. It cannot run."""
+    repository, _, tag = policies.IMAGE.partition("/")[2].partition(":")
+    mirror.push(url, repository, tag, {architecture: image(architecture) for architecture in ("arm64", "amd64")})
 
 
 def assert_archive(path: Path, reference: str, architecture: str) -> None:

@@ -3,6 +3,7 @@
 The rules are read with netlink, because the host's nft may be too old to print them, and pyroute2 cannot filter them.
 """
 
+import contextlib
 import errno
 from pathlib import Path
 
@@ -13,7 +14,9 @@ from kubefort.system.process import run
 from kubefort_agent import raw_netlink
 
 QUEUES = "/proc/net/netfilter/nfnetlink_queue"
-"""Has a line for each queue that a process has bound, which starts with the queue's number."""
+"""Has a line for each queue that a process has bound. It starts with the queue's number and the socket's port ID."""
+_SOCKETS = "proc/net/netlink"
+_PROCESS_NAME = "netpol"
 _CHAIN = "postrouting"
 """The table exists from the enforcer's start. This chain is added once the enforcer has read all policies."""
 
@@ -28,8 +31,32 @@ _EXPRESSION_NAME = 1
 
 def is_queue_bound(root: Path) -> bool:
     """Return whether a process gives verdicts on the packets in the enforcer's queue."""
-    lines = text_or_empty(root / QUEUES.lstrip("/"), FileNotFoundError).splitlines()
-    return any(line.split()[:1] == [str(QUEUE)] for line in lines)
+    return _queue_port(root) is not None
+
+
+def _queue_port(root: Path) -> str | None:
+    """Return the port ID of the netlink socket that has bound the queue, or None if there is none."""
+    for line in text_or_empty(root / QUEUES.lstrip("/"), FileNotFoundError).splitlines():
+        number, port, *_ = line.split()
+        if number == str(QUEUE):
+            return port
+    return None
+
+
+def enforcer_pid(root: Path) -> int | None:
+    """Return the enforcer that has bound the queue, or None. Any pod can have a process of that name, but no queue."""
+    wanted = [str(raw_netlink.NETFILTER), _queue_port(root)]
+    # The second and third columns are the protocol and the port ID, and the last one is the inode.
+    rows = [line.split() for line in (root / _SOCKETS).read_text().splitlines()]
+    sockets = {f"socket:[{row[-1]}]" for row in rows if row[1:3] == wanted}
+    for process in (root / "proc").glob("[0-9]*"):
+        if text_or_empty(process / "comm").strip() != _PROCESS_NAME:
+            continue
+        for descriptor in process.glob("fd/*"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has just been closed
+                if str(descriptor.readlink()) in sockets:
+                    return int(process.name)
+    return None
 
 
 def has_rules(expression: str = "queue") -> bool:

@@ -34,6 +34,7 @@ HOSTS = (HostEntry("cp-1", "control-plane"), *(HostEntry(f"w-{n}", "worker") for
 NEW = "v1.36.3"
 ENFORCER = {
     "kind": "DaemonSet",
+    "metadata": {"namespace": "kube-system", "name": "kube-network-policies"},
     "spec": {"template": {"spec": {"hostNetwork": True, "containers": [{"name": "kube-network-policies"}]}}},
     "status": {"numberReady": 1},
 }

@@ -166,7 +166,7 @@ async def test_a_dns_timeout_is_a_warning_only_if_a_network_policy_may_explain_i
 
 async def test_network_policies_that_nothing_enforces_are_reported(running: Running) -> None:
     await bootstrap(running)
-    listed, unenforced = running.fakes.kubernetes.listed, [("NetworkPolicyNotEnforced", "warning", "")]
+    listed, unenforced = running.fakes.kubernetes.listed, [("NetworkPolicyNotEnforced", "error", "")]
     listed.append(daemon_set("kube-flannel", "ghcr.io/flannel-io/flannel:v0.27.0"))
     assert await reasons(running) == []
     listed.append(POLICY)

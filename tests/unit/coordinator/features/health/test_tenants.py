@@ -6,10 +6,11 @@ from unittest import mock
 
 import pytest
 from kubefort.errors import TimedOut
+from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, ApiRefusal
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.features.certificates.rotate_workloads import PublishCABundle, RestartPods
-from kubefort_coordinator.features.health import network, replacements
+from kubefort_coordinator.features.health import network_policies, replacements
 
 
 async def pages(kind: str, namespace: str = "", api_version: str = "") -> AsyncIterator[list[Any]]:
@@ -34,14 +35,15 @@ async def test_a_crowded_or_slow_namespace_hides_no_refusal(monkeypatch: pytest.
 
 
 async def test_unreadable_policies_are_only_a_warning() -> None:
-    (found,) = await network.check_policies(mock.Mock(pages=pages), "routed")
+    (found,) = (await network_policies.check(mock.Mock(pages=pages), Cluster("v1.36.2"))).problems
     assert (found.reason, found.severity) == ("WorkloadsNotChecked", "warning")
 
 
 @pytest.mark.parametrize("on_host", [False, True])
 def test_a_name_alone_enforces_no_policy(on_host: bool) -> None:
     pod = {"hostNetwork": on_host, "containers": [{"name": "calico-node"}]}
-    assert network.enforces_policies({"spec": {"template": {"spec": pod}}, "status": {"numberReady": 1}}) is on_host
+    daemon_set = {"spec": {"template": {"spec": pod}}, "status": {"numberReady": 1}}
+    assert network_policies.resembles_enforcer(daemon_set) is on_host
 
 
 @pytest.mark.parametrize("immutable", [False, True])
