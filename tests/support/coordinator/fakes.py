@@ -203,6 +203,7 @@ class FakeKubernetes:
         listed: The objects of other kinds that the API lists.
         addons: Name → workload, or None if it is missing. Any other add-on is ready.
         check: The pods and Services of connectivity checks.
+        cluster_readers: The users whom an access review allows.
     """
 
     def __init__(self) -> None:
@@ -222,6 +223,7 @@ class FakeKubernetes:
         self.listed: list[dict[str, Any]] = []
         self.patches: list[tuple[str, str, dict[str, Any]]] = []
         self.check = CheckObjects()
+        self.cluster_readers: set[str] = set()
         self.hosts: tuple[str, ...] = ()
         self.coordinators: list[Coordinator] = []
         self.is_dry = False
@@ -237,6 +239,10 @@ class FakeKubernetes:
         one = copy.copy(self)
         one.hosts = hosts
         return one
+
+    async def request(self, method: str, path: str, body: dict[str, Any]) -> dict[str, Any]:
+        assert (method, path) == ("POST", "/apis/authorization.k8s.io/v1/subjectaccessreviews")
+        return {"status": {"allowed": body["spec"]["user"] in self.cluster_readers}}
 
     async def version(self) -> str:
         return self.coordinators[-1].publisher.spec(self.hosts[0]).running.cluster.kubernetes_version

@@ -20,7 +20,7 @@ _RECORD = "network-policies"
 
 
 class PolicyEnforcerWatcher(HostWatcher):
-    """After `nft flush ruleset`, the enforcer writes its rules only when a pod or a policy changes, or after an hour."""
+    """After `nft flush ruleset`, the enforcer writes its rules only when a pod or a policy changes, or hourly."""
 
     name = "policy-enforcer"
     interval_s = 5.0

@@ -60,7 +60,8 @@ async def _is_an_admins(api: KubernetesClient, daemon_set: Object) -> bool:
         return True
     account = daemon_set["spec"]["template"]["spec"].get("serviceAccountName") or "default"
     user = f"system:serviceaccount:{namespace}:{account}"
-    review = {"spec": {"user": user, "resourceAttributes": {"verb": "watch", "resource": "pods"}}}
+    spec = {"user": user, "resourceAttributes": {"verb": "watch", "resource": "pods"}}
+    review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SubjectAccessReview", "spec": spec}
     answer = await api.request("POST", _ACCESS_REVIEWS, review)
     return bool(answer.get("status", {}).get("allowed"))
 

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from tests.lab import artifacts
 from tests.support.servers import mirror
-from tests.support.servers.images import TAG, assert_archive, push
+from tests.support.servers.images import TAG, assert_archive, push, push_enforcer
 from tests.support.servers.registry import Reply, Request, Server, docker_registry, serving
 
 DATA = Path(__file__).parents[3] / "data/addons"
@@ -88,6 +88,7 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     helm, work = artifacts.helm(DEFAULT), tmp_path_factory.mktemp("world")
     with docker_registry(work, work / "storage") as registry:
         world = World(registry)
+        push_enforcer(registry)
         world.pinned = f"a.example/pinned@{[push(registry, name) for name in REPOSITORIES][-1]}"
         init = '"initContainers": [{"image": "{{ .Values.init }}"}], "containers"'
         web = [

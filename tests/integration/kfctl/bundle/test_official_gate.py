@@ -5,12 +5,13 @@ from pathlib import Path
 import pytest
 from kfctl.bundle.create import own_architecture
 from kfctl.bundle.verify import verify
+from kubefort.model.network import policies
 from kubefort.model.versions import DEFAULT, pinned
 
 from tests.lab import LabError, bundle, image, machine
 from tests.lab.archive import Image
 from tests.support.servers import mirror
-from tests.support.servers.images import TAG, assert_archive, push
+from tests.support.servers.images import TAG, assert_archive, push, push_enforcer
 from tests.support.servers.registry import Reply, docker_registry, serving
 
 VERSION = pinned(DEFAULT)
@@ -37,6 +38,7 @@ def test_the_lab_adds_only_its_test_image_to_what_kfctl_downloads(
             bundle.ensure(VERSION)
         for repository in REPOSITORIES.values():
             push(registry, repository)
+        push_enforcer(registry)
         kubeadm = mirror.kubeadm([*references.values()])
         files |= mirror.releases(VERSION, "3.5.16", own_architecture(), {"kubeadm": kubeadm})
         directory = bundle.ensure(VERSION)
@@ -44,6 +46,9 @@ def test_the_lab_adds_only_its_test_image_to_what_kfctl_downloads(
     manifest = verify(directory)
     assert manifest.kubernetes_version == VERSION
     assert {each.kind for each in manifest.artifacts} == {"binary", "image", "runtime", "cni"}
-    assert bundle.references(VERSION) == references | {"busybox": bundle.TEST_IMAGE}
+    assert bundle.references(VERSION) == references | {
+        "busybox": bundle.TEST_IMAGE,
+        policies.IMAGE_NAME: policies.IMAGE,
+    }
     assert_archive(directory / "images/coredns.tar", references["coredns"], own_architecture())
     assert (directory / "bin/kubelet").read_text() == f"kubelet {own_architecture()}"

@@ -12,9 +12,10 @@ from kfctl.bundle.registry import Reference, RegistryClient
 from kfctl.bundle.verify import verify
 from kfctl.main import cli
 from kubefort.errors import Refused
+from kubefort.model.network import policies
 
 from tests.support.servers import mirror
-from tests.support.servers.images import TAG, assert_archive, push
+from tests.support.servers.images import TAG, assert_archive, push, push_enforcer
 from tests.support.servers.registry import KeyPair, Reply, Request, Server, docker_registry, redirect, serving
 
 each_format = pytest.mark.parametrize("repository", mirror.FORMATS)
@@ -42,6 +43,7 @@ def public(storage: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     with docker_registry(tmp_path_factory.mktemp("public"), storage) as url:
         for repository, image_format in (("oci", "oci"), ("docker", "docker"), ("etcd", "docker")):
             push(url, repository, image_format)
+        push_enforcer(url)
         yield url
 
 
@@ -163,6 +165,6 @@ def test_bundle_create_works_when_every_source_redirects(protected: str, tmp_pat
         result = CliRunner().invoke(cli, ["bundle", "create", "v1.34.3", "--output-dir", str(tmp_path), *sources])
     assert result.exit_code == 0, result.output
     images = {each.ref: each.file for each in verify(tmp_path).artifacts if each.kind == "image"}
-    assert images.keys() == set(references.values())
+    assert images.keys() == {*references.values(), policies.IMAGE}
     for reference, file in images.items():
         assert_archive(tmp_path / file, reference, "amd64")

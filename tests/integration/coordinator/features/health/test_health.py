@@ -65,7 +65,8 @@ NO_PLUGIN = (
 
 def daemon_set(name: str, image: str, ready: int = 2) -> dict[str, Any]:
     pod = {"spec": {"hostNetwork": True, "containers": [{"name": name, "image": image}]}}
-    return {"kind": "DaemonSet", "spec": {"template": pod}, "status": {"numberReady": ready}}
+    metadata = {"namespace": "kube-system", "name": name}
+    return {"kind": "DaemonSet", "metadata": metadata, "spec": {"template": pod}, "status": {"numberReady": ready}}
 
 
 def failing(reason: str) -> HostHealth:
