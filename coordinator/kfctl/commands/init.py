@@ -168,7 +168,7 @@ def command(
         network_policies=network_policies,
     )
     options = with_proxy(options, output)
-    run(require_policy_support(options))
+    run(require_policy_support(options, dry_run=dry_run))
     if dry_run:
         run(dry_init(options, output, sources))
         return

@@ -1,7 +1,5 @@
 """Stop `kfctl init` before it changes the host if the new cluster could not enforce network policies."""
 
-import os
-
 from kubefort import findings
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.hosts.spec import Node, NodeSpec
@@ -13,18 +11,27 @@ from msgspec.structs import replace
 
 from kfctl.actions.setup import init
 from kfctl.actions.setup.init_config import InitOptions, choose_version
+from kfctl.local import this_host
 from kfctl.local.enrolment import enrolled
 
 
-async def require_policy_support(options: InitOptions) -> None:
-    """Raise Refused if the given bundle lacks the enforcer's image, or this host's kernel cannot run the enforcer."""
-    # Only a dry run gets further without root. A second run continues with the settings of the first.
-    if os.geteuid() != 0 or enrolled() is not None:
+async def require_policy_support(options: InitOptions, *, dry_run: bool) -> None:
+    """Raise Refused if the given bundle lacks the enforcer's image, or this host's kernel cannot run the enforcer.
+
+    A dry run needs no root, and runs no preflight check. A download has the image, and checks the host first.
+    """
+    if not options.bundles:
         return
+    if not dry_run:
+        this_host.require_root("init")
+        if enrolled() is not None:  # a second run continues with the settings of the first
+            return
     file, host = init.read_cluster_file(options, note=lambda _: None)  # `init` prints the warnings
     if (options.network_policies or file.network_policies) != "enforced":
         return
     _require_image(options, options.kubernetes_version or file.kubernetes_version)
+    if dry_run:
+        return
 
     cluster = replace(file.cluster(), kubernetes_version=pinned(DEFAULT), network_policies="enforced")
     node = Node(host, await init.own_address(options, file, host), CONTROL_PLANE)
@@ -37,10 +44,11 @@ async def require_policy_support(options: InitOptions) -> None:
 
 def _require_image(options: InitOptions, requested_version: str) -> None:
     """Check the bundle that the cluster will use, if it is among the given ones."""
-    manifests = {manifest.kubernetes_version: manifest for manifest in map(read_manifest, options.bundles)}
+    directories = {read_manifest(directory).kubernetes_version: directory for directory in options.bundles}
     try:
-        version = choose_version(requested_version, list(manifests))
+        version = choose_version(requested_version, list(directories))
     except InvalidInput:
         return  # it is downloaded, or the coordinator has it
-    images = [artifact.name for artifact in manifests[version].artifacts if artifact.kind == "image"]
-    policies.require_image(version, images)
+    manifest = read_manifest(directories[version])
+    images = [artifact.name for artifact in manifest.artifacts if artifact.kind == "image"]
+    policies.require_image(version, images, directories[version])

@@ -19,7 +19,7 @@ from kubefort_coordinator.core.engine.phase import Outcome, Phase
 from kubefort_coordinator.core.phases import writes
 from kubefort_coordinator.features.addons.records import ADDON_TABLE, ObjectRef
 
-CORE_COMPONENTS = frozenset({"kube-proxy", "coredns", "network-policies"})
+CORE_COMPONENTS = frozenset({"kube-proxy", "coredns"})
 """Components that Kubernetes rolls out itself."""
 
 

@@ -242,7 +242,7 @@ def _may_change_kubeadm_config(arguments: ConfigureArguments) -> bool:
 
 def _affects_core_components(arguments: ConfigureArguments) -> bool:
     """Return whether the change affects kube-proxy, CoreDNS or the enforcer of network policies."""
-    return not CORE_COMPONENTS.isdisjoint(affected_components(arguments))
+    return "network_policies" in arguments.fields or not CORE_COMPONENTS.isdisjoint(affected_components(arguments))
 
 
 def _is_repair(coordinator: Coordinator) -> bool:

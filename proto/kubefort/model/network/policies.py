@@ -5,6 +5,7 @@ that a policy selects to a queue, where the process gives a verdict. While no pr
 """
 
 from collections.abc import Collection
+from pathlib import Path
 from typing import Literal
 
 from kubefort.errors import Refused
@@ -27,10 +28,12 @@ KERNEL_CHECK = "NetworkPolicies"
 TURN_OFF = "set `networkPolicies: ignored` in cluster.yaml, or pass --network-policies=ignored to `kfctl init`"
 
 
-def require_image(version: str, image_names: Collection[str]) -> None:
-    """Raise Refused unless the enforcer is among the images of the bundle for a Kubernetes version."""
+def require_image(version: str, image_names: Collection[str], directory: Path) -> None:
+    """Raise Refused unless the enforcer is among the images of the bundle for `version`, which is in `directory`."""
     if IMAGE_NAME not in image_names:
         raise Refused(
             f"the bundle for {version} has no {IMAGE_NAME} image, which `networkPolicies: enforced` needs",
-            f"recreate it with `kfctl bundle create {version}`; to allow all traffic between pods instead,\n{TURN_OFF}",
+            # A bundle without a base may have newer releases, and cannot replace that of a running version.
+            f"create a bundle that has it with `kfctl bundle create {version} --base {directory}`;\n"
+            f"or, to allow all traffic between pods, {TURN_OFF}",
         )

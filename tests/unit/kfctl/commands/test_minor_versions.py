@@ -158,7 +158,7 @@ def test_init(kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, m
         return "10.0.0.1"
 
     def version(*flags: str) -> str:
-        result = kfctl("init", "--dry-run", "-o", "json", *flags)
+        result = kfctl("init", "--dry-run", "--network-policies=ignored", "-o", "json", *flags)
         return str(json.loads(result.stdout.splitlines()[-1])["cluster"]["kubernetesVersion"])
 
     monkeypatch.setattr(this_host, "advertise_address", address)

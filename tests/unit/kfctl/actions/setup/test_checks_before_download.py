@@ -31,7 +31,7 @@ def init(kfctl: Kfctl, binaries: Path, tmp_path: Path, monkeypatch: pytest.Monke
     def run(content: dict[str, str]) -> Result:
         for path, text in content.items():
             files.write(tmp_path / "root" / path, text.encode())
-        others = "NumCPU,Mem,SystemVerification,Hostname,Module-overlay,Module-br_netfilter"
+        others = "NumCPU,Mem,SystemVerification,Hostname,Module-overlay,Module-br_netfilter,NetworkPolicies"
         return kfctl("init", "--kubernetes-version=v1.34.3", f"--ignore-preflight-errors={others}")
 
     fake_binary(binaries, "kubefort-agent", f'exec {sys.executable} -m kubefort_agent.main --root {tmp_path}/root "$@"')

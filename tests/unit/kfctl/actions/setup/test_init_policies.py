@@ -24,7 +24,7 @@ OTHER_ERROR = Check("Port-6443", "error", "in use")
     [
         ([IMAGE], OTHER_ERROR, [], False),
         ([IMAGE], NO_MODULE, [], True),
-        ([IMAGE], NO_MODULE, ["--dry-run"], True),
+        ([], OTHER_ERROR, ["--dry-run"], True),
         ([], OTHER_ERROR, [], True),
         ([], NO_MODULE, ["--network-policies=ignored"], False),
     ],
