@@ -34,7 +34,9 @@ def spec(theirs: Stock) -> NodeSpec:
     """Return the spec that the coordinator would send to the first host of the same cluster."""
     return NodeSpec(
         generation=1,
-        cluster=ClusterFile(api_version="kubefort.dev/v1", kind="Cluster", endpoint=ENDPOINT).cluster(theirs.version),
+        cluster=ClusterFile(
+            api_version="kubefort.dev/v1", kind="Cluster", endpoint=ENDPOINT, network_policies="unmanaged"
+        ).cluster(theirs.version),
         node=Node(NODE, ADDRESS, "control-plane", ("10.244.0.0/24",)),
         stage="node",
         etcd=EtcdMembership(((NODE, f"https://{ADDRESS}:2380"),), "new"),
