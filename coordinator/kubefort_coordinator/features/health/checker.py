@@ -90,7 +90,7 @@ class Checker:
         else:
             problems += api.problems
         # The hosts' problems are added only now, because the state of CoreDNS decides how severe a DNS failure is.
-        host_problems = network_policies.with_unprotected_hosts(host_problems, api.policy_names)
+        host_problems = network_policies.with_unprotected_hosts(host_problems, api.policy_names, api.problems)
         problems += await cluster.downgrade_dns_failures(coordinator, api.states, host_problems)
 
         if never_checked:

@@ -19,6 +19,7 @@ from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.drain import full_name
+from kubefort_coordinator.core.clients.kubernetes.objects.network_policies import EVERY_HOST
 from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.features.health.network import unchecked
 
@@ -93,11 +94,28 @@ async def check(api: KubernetesClient, cluster: Cluster) -> Policies:
         async with asyncio.timeout(POLICIES_S):
             names = await sample(api)
             # The agents judge Kubefort's own enforcer; see `with_unprotected_hosts`.
-            if not names or cluster.network_policies == "enforced" or await find_enforcer(api):
+            if cluster.network_policies == "enforced":
+                return Policies(names, await _check_placement(api))
+            if not names or await find_enforcer(api):
                 return Policies(names)
     except KubefortError, TimeoutError:
         return Policies(problems=[unchecked("whether network policies are enforced", "networkpolicies,daemonsets")])
     return Policies(names, [_without_enforcer(cluster, names)])
+
+
+async def _check_placement(api: KubernetesClient) -> list[Finding]:
+    """Report an edit that can leave hosts without a pod of Kubefort's enforcer. Upgrades keep such edits."""
+    daemon_set = await api.get("DaemonSet", WORKLOAD, _SYSTEM, "apps/v1") or {}
+    pod = daemon_set.get("spec", {}).get("template", {}).get("spec")
+    if not pod:
+        return []
+    edited = [name for name in ("nodeSelector", "tolerations", "affinity") if pod.get(name) != EVERY_HOST.get(name)]
+    if not edited:
+        return []
+    message = f"DaemonSet {_SYSTEM}/{WORKLOAD} may leave out hosts, because of its edited {format_names(edited)}"
+    delete = ("kubectl", "-n", _SYSTEM, "delete", "daemonset", WORKLOAD)
+    fix = fixes.run(*delete, when="gives up all edits, and Kubefort puts back its own", destructive=True)
+    return [findings.ADDON_MODIFIED.report(message, fixes=(fix,), severity="warning", subject=WORKLOAD)]
 
 
 def _without_enforcer(cluster: Cluster, names: Sequence[str]) -> Finding:
@@ -112,15 +130,19 @@ def _without_enforcer(cluster: Cluster, names: Sequence[str]) -> Finding:
     return findings.POLICY_NOT_ENFORCED.report(message, cause, fixes=(fix,), severity="warning")
 
 
-def with_unprotected_hosts(host_problems: Sequence[Finding], policy_names: Sequence[str]) -> list[Finding]:
+def with_unprotected_hosts(
+    host_problems: Sequence[Finding], policy_names: Sequence[str], api_problems: Sequence[Finding]
+) -> list[Finding]:
     """Turn the hosts' warning that their enforcer does not work into an error, if there is a policy to enforce."""
+    # A restart cannot help a host that an edit has left without a pod.
+    edits = [edit for edit in api_problems if (edit.reason, edit.subject) == (findings.ADDON_MODIFIED.id, WORKLOAD)]
     weighed = []
     for problem in host_problems:
         if problem.reason == findings.POLICY_ENFORCER_DOWN.id and policy_names:
             message = f"network policies are not enforced on {format_names(problem.hosts)}"
             detail = f"{problem.detail}\nthe cluster has {format_names(policy_names)}"
-            restart = problem.fixes[:1]
-            weighed.append(findings.POLICY_NOT_ENFORCED.report(message, detail, fixes=restart, hosts=problem.hosts))
+            todo = edits[0].fixes if edits else problem.fixes[:1]
+            weighed.append(findings.POLICY_NOT_ENFORCED.report(message, detail, fixes=todo, hosts=problem.hosts))
         else:
             weighed.append(problem)
     return weighed

@@ -19,6 +19,7 @@ from kubefort_coordinator.features.addons import own_objects
 from kubefort_coordinator.features.health import cluster, phases
 from kubefort_coordinator.features.reconfigure import network_policies, settings
 
+from tests.support.coordinator.fakes import workload
 from tests.support.coordinator.running import QUICK_GATE, Running, arguments
 from tests.support.kfctl.fixes import findings
 
@@ -86,6 +87,21 @@ async def test_a_ready_pod_that_enforces_nothing_is_an_error_once_a_policy_exist
     assert len(finding.fixes) == 1
     running.world.host_named("w-1").health = HostHealth()
     assert await reasons(running) == []
+
+
+async def test_an_edit_that_leaves_out_hosts_is_named_and_decides_the_fix(running: Running) -> None:
+    await bootstrap(running, network_policies="enforced")
+    api = running.fakes.kubernetes
+    installed = [item for item in api.objects if item["metadata"]["name"] == WORKLOAD][-1]
+    api.addons[WORKLOAD] = workload(2) | {"spec": installed["spec"]}
+    api.listed.append(POLICY)
+    assert await reasons(running) == []
+    installed["spec"]["template"]["spec"]["nodeSelector"]["zone"] = "none"
+    running.world.host_named("w-1").health = DOES_NOTHING
+    by_reason = {finding.reason: finding for finding in await reported(running)}
+    assert by_reason.keys() == {"AddonModified", "NetworkPolicyNotEnforced"}
+    (fix,) = by_reason["NetworkPolicyNotEnforced"].fixes
+    assert "delete" in fix.arguments
 
 
 async def test_a_bootstrap_fails_if_a_host_never_enforces(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:

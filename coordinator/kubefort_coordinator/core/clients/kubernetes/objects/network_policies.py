@@ -1,5 +1,6 @@
 """The enforcer of network policies. The flags are those of pkg/cmd/cmd.go in kubernetes-sigs/kube-network-policies."""
 
+import copy
 from collections.abc import Sequence
 
 from kubefort.kubeadm.addresses import node_api, split_endpoint
@@ -19,6 +20,8 @@ from kubefort_coordinator.core.clients.kubernetes.objects.shapes import (
 )
 
 _READ = ("list", "watch")
+EVERY_HOST: Object = {"nodeSelector": {"kubernetes.io/os": "linux"}, "tolerations": [{"operator": "Exists"}]}
+"""The placement of the pods."""
 
 
 def enforcer(cluster: Cluster, artifacts: Sequence[Artifact]) -> list[Object]:
@@ -70,12 +73,11 @@ def _daemon_set(cluster: Cluster, image_reference: str) -> Object:
     pod: Object = {
         "containers": [_container(cluster, image_reference)],
         "hostNetwork": True,
-        "nodeSelector": {"kubernetes.io/os": "linux"},
+        **copy.deepcopy(EVERY_HOST),
         "priorityClassName": "system-node-critical",
         "serviceAccountName": WORKLOAD,
         # After SIGTERM it gives up the queue at once, and then sleeps for 5 s, during which all traffic passes.
         "terminationGracePeriodSeconds": 1,
-        "tolerations": [{"operator": "Exists"}],
         "volumes": [
             {"name": "nri", "hostPath": {"path": "/var/run/nri", "type": "DirectoryOrCreate"}},
             {"name": "netns", "hostPath": {"path": "/var/run/netns", "type": "DirectoryOrCreate"}},
