@@ -82,6 +82,7 @@ nav:
       - tasks/bgp.md
       - tasks/racks.md
       - tasks/kube-proxy.md
+      - tasks/network-policies.md
       - tasks/addon-examples.md
   - Secure the cluster:
       - tasks/user-access.md

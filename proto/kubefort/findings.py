@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from kubefort.model.hosts.status import Check, Severity
-from kubefort.model.network import bgp, tunnel
+from kubefort.model.network import bgp, policies, tunnel
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes, by_hand, shell
 from kubefort.model.reports.health import Finding
@@ -610,9 +610,17 @@ NETWORK_PLUGIN_MISSING = declare(
 )
 POLICY_NOT_ENFORCED = declare(
     "NetworkPolicyNotEnforced",
-    "warning",
+    "error",
     "network policies are not enforced",
-    by_hand("run `kfctl config edit`, and add `- name: kube-network-policies` to `addons`"),
+    by_hand("set `networkPolicies: enforced`, or `ignored` to accept this", "kfctl", "config", "edit"),
+)
+POLICY_ENFORCER_DOWN = declare(
+    "NetworkPolicyEnforcerDown",
+    "warning",
+    "the enforcer of network policies does not work",
+    fixes.run("kubectl", "-n", "kube-system", "rollout", "restart", f"daemonset/{policies.WORKLOAD}"),
+    fixes.inspect("kubectl", "-n", "kube-system", "logs", "--prefix", "-l", f"k8s-app={policies.WORKLOAD}"),
+    from_agent=True,
 )
 POD_SUBNET_LOW = declare(
     "PodSubnetAlmostFull",

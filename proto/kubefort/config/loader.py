@@ -14,10 +14,11 @@ from kubefort.config.problem import ConfigProblem
 from kubefort.config.validation import validate
 from kubefort.errors import InvalidInput
 from kubefort.model import document
+from kubefort.model.network.policies import PolicyMode
 from kubefort.model.settings.cluster import SETTINGS, Cluster, ComponentSettings, HostEntry
 from kubefort.model.settings.defaults import CURRENT
 from kubefort.model.settings.host_files import is_stored
-from kubefort.model.settings.named_addons import KNOWN
+from kubefort.model.settings.named_addons import ENFORCER, KNOWN
 from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.versions import minor_only, pinned
 
@@ -49,6 +50,7 @@ class ClusterFile(Cluster, frozen=True, kw_only=True):
     """
     encryption_at_rest: bool = True
     profiling: bool = False
+    network_policies: PolicyMode = "enforced"
 
     def cluster(self, kubernetes_version: str = "") -> Cluster:
         """Return only the cluster settings, using `kubernetes_version` if the file does not set one."""
@@ -146,6 +148,7 @@ def _check(
 
     if file is not None:
         file = _with_encryption_default(file, data)
+        file = _with_policy_default(file, data)
         # Validation needs a patch version, but the returned file leaves that choice to the caller.
         file_to_validate = msgspec.structs.replace(file, kubernetes_version=full_version or file.kubernetes_version)
         reported = _validate_settings(file_to_validate, data, current)
@@ -175,6 +178,14 @@ def _with_encryption_default(file: ClusterFile, data: WrittenSettings) -> Cluste
     configures_encryption = "encryption-provider-config" in file.component("kube-apiserver").extra_args
     if configures_encryption and "encryptionAtRest" not in data:
         return msgspec.structs.replace(file, encryption_at_rest=False)
+    return file
+
+
+def _with_policy_default(file: ClusterFile, data: WrittenSettings) -> ClusterFile:
+    """Install no enforcer if the file omits networkPolicies, and has another pod network or the add-on."""
+    has_addon = any(addon.name == ENFORCER for addon in file.addons)
+    if (file.pod_network != "routed" or has_addon) and "networkPolicies" not in data:
+        return msgspec.structs.replace(file, network_policies="unmanaged")
     return file
 
 

@@ -701,6 +701,8 @@ def _pod_network_problems(cluster: Cluster) -> Iterator[ConfigProblem]:
         yield ConfigProblem("podMtu", f"is {cluster.pod_mtu}, expected 1280 to 65535, or 0 to derive it from each host")
     if cluster.pod_mtu and cluster.pod_network != "routed":
         yield ConfigProblem("podMtu", "requires podNetwork: routed; set the MTU in your network plugin instead")
+    if cluster.network_policies == "enforced" and cluster.pod_network != "routed":
+        yield ConfigProblem("networkPolicies", "enforced requires podNetwork: routed; write unmanaged instead")
     # None of the add-ons that have only a name is a network plugin.
     if cluster.pod_network == "manifest" and all(isinstance(addon, NamedAddon) for addon in cluster.all_addons):
         yield ConfigProblem("podNetwork", "manifest requires addons; list the network plugin")

@@ -19,6 +19,7 @@ UNKNOWN = frozenset(
         f"{_SPEC}defaultsVersion",
         f"{_SETTINGS}sysctls",
         f"{_SETTINGS}kernelModules",
+        f"{_SETTINGS}networkPolicies",
         f"{_SETTINGS}nodePools[].sysctls",
         f"{_SETTINGS}nodePools[].kernelModules",
         f"{_SETTINGS}nodePools[].taints[].registrationOnly",
@@ -67,7 +68,8 @@ def _is_used(settings: Data, path: str) -> bool:
         value = parent.get(key)
         # A map that has only nulls sets nothing.
         is_set = any(item is not None for item in value.values()) if isinstance(value, dict) else bool(value)
-        if is_set:
+        asks_nothing_of_hosts = (path, value) == ("networkPolicies", "ignored")
+        if is_set and not asks_nothing_of_hosts:
             return True
     return False
 

@@ -405,6 +405,7 @@ class RunChecks(_message.Message):
     BGP_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
     MODULES_FIELD_NUMBER: _builtins.int
+    NETWORK_POLICIES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Identifies the answer."""
     upgrade: _builtins.bytes
@@ -417,6 +418,8 @@ class RunChecks(_message.Message):
     """ServiceLoadBalancer (kubefort.model.network.service_addresses) with only the pools to check, JSON, instead of upgrade."""
     modules: _builtins.bytes
     """The names of kernel modules, JSON, instead of upgrade."""
+    network_policies: _builtins.bytes
+    """The setting networkPolicies, JSON, instead of upgrade."""
     def __init__(
         self,
         *,
@@ -426,10 +429,11 @@ class RunChecks(_message.Message):
         bgp: _builtins.bytes = ...,
         pools: _builtins.bytes = ...,
         modules: _builtins.bytes = ...,
+        network_policies: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bgp", b"bgp", "id", b"id", "modules", b"modules", "pools", b"pools", "upgrade", b"upgrade", "vip", b"vip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bgp", b"bgp", "id", b"id", "modules", b"modules", "network_policies", b"network_policies", "pools", b"pools", "upgrade", b"upgrade", "vip", b"vip"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -10,9 +10,9 @@ from kubefort.model.versions import DEFAULT
 
 from tests.lab import Lab, bundle, debian
 from tests.lab.artifacts import CURRENT
-from tests.support.cluster.operator import Operator
+from tests.support.cluster.operator import NO_ENFORCER, Operator
 from tests.support.servers import mirror
-from tests.support.servers.images import image
+from tests.support.servers.images import image, push_enforcer
 from tests.support.servers.registry import Reply, Request, Server, docker_registry, serving
 
 pytestmark = pytest.mark.timeout(900)
@@ -63,6 +63,7 @@ def source(operator: Operator, tmp_path_factory: pytest.TempPathFactory) -> Iter
     manifest = json.loads((built / "manifest.json").read_text())
     with docker_registry(directory, directory / "storage", http={"addr": f"{address}:0"}) as registry:
         references, pinned = [], ""
+        push_enforcer(registry)
         for each in (each for each in manifest["artifacts"] if each["kind"] == "image"):
             repository, _, tag = each["ref"].partition("/")[2].partition(":")
             images = {"arm64": image("arm64"), "amd64": mirror.read_image(built / each["file"])}
@@ -86,13 +87,13 @@ def kubectl(operator: Operator, *arguments: str) -> str:
 
 def test_nothing_is_downloaded_too_early(operator: Operator, source: Mirror) -> None:
     host = operator.first
-    host.run(*source.kfctl("init", "--dry-run"))
+    host.run(*source.kfctl("init", NO_ENFORCER, "--dry-run"))
     host.write("/etc/kubernetes/manifests/other.yaml", "")
-    code, output = host.run_coded(*source.kfctl("init"), check=False)
+    code, output = host.run_coded(*source.kfctl("init", NO_ENFORCER), check=False)
     host.run("rm", "-r", "/etc/kubernetes")
     assert (code, "[DirAvailable" in output) == (1, True), output
     assert {urlsplit(each.path).path for each in source.proxy.requests} == {f"/release/stable-{DEFAULT[1:]}.txt"}
-    code, output = host.run_coded("kfctl", "init", "--binaries-url=http://127.0.0.1:9", check=False)
+    code, output = host.run_coded("kfctl", "init", NO_ENFORCER, "--binaries-url=http://127.0.0.1:9", check=False)
     assert (code, "--bundle" in output) == (1, True), output
     assert not host.exists(INCOMING)
     assert not host.exists("/etc/kubefort/kfctl.json")
@@ -100,7 +101,9 @@ def test_nothing_is_downloaded_too_early(operator: Operator, source: Mirror) -> 
 
 def test_interrupted_download_continues_and_leaves_a_working_kubectl(operator: Operator, source: Mirror) -> None:
     host = operator.first
-    init = source.kfctl("init", f"--kubernetes-version={CURRENT.rpartition('.')[0]}", f"--vip={operator.vip}")
+    init = source.kfctl(
+        "init", NO_ENFORCER, f"--kubernetes-version={CURRENT.rpartition('.')[0]}", f"--vip={operator.vip}"
+    )
     code, output = host.run_coded(*init, check=False)
     assert (code, "403" in output) == (1, True), output
     source.is_broken = False

@@ -21,6 +21,7 @@ from tests.lab import Host, archive, bundle, debian, machine, say
 from tests.lab.shell import run
 from tests.support.cluster.operator import package
 from tests.support.servers import mirror
+from tests.support.servers.images import push_enforcer
 from tests.support.servers.registry import KeyPair, Reply, Request, docker_registry
 
 DEBIAN = "deb.debian.org"
@@ -151,6 +152,7 @@ def _releases(built: Path, references: list[str]) -> dict[str, bytes]:
 
 def _push_images(registry_url: str, built: Path, directory: Path) -> list[str]:
     """Push the images of the lab's bundle in `built`, and `nginx`. Return the references of Kubernetes' own."""
+    push_enforcer(registry_url)  # an official bundle has the real one, which replaces it
     references = []
     for artifact in json.loads((built / "manifest.json").read_text())["artifacts"]:
         if artifact["kind"] != "image" or artifact["ref"] == bundle.TEST_IMAGE:

@@ -169,6 +169,7 @@ SAMPLES: dict[str, Any] = {
     ],
     "sysctls": {"vm.max_map_count": "262144"},
     "kernelModules": ["nvme_tcp"],
+    "networkPolicies": "ignored",
     "controlPlaneWorkloads": True,
     "fencing": {"enabled": True, "maxMissing": 2},
     "bgp": {

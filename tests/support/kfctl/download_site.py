@@ -11,6 +11,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any
 
+from kubefort.model.network import policies
 from kubefort.model.versions import parse, rules
 
 TOKEN = "let-me-read"
@@ -130,6 +131,8 @@ def publish_release(site: Site) -> Site:
     site.files |= {HELM: helm, f"{HELM}.sha256sum": f"{sha(helm)}  {HELM[1:]}\n".encode()}
     site.image("etcd", "3.6.13-0", b"etcd")
     site.image("coredns/coredns", "v1.13.1", b"coredns")
+    repository, _, tag = policies.IMAGE.removeprefix("registry.k8s.io/").partition(":")
+    site.image(repository, tag, b"enforcer")
     return site
 
 

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 from kfctl.main import cli
 from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import versions
+from kubefort.model.network import policies
 from kubefort.model.settings.named_addons import KNOWN
 
 import build
@@ -72,7 +73,7 @@ def pins() -> set[tuple[str, str]]:
         rules = versions.rules(versions.parse(f"v1.{minor}.99"))
         pinned |= {("containerd", rules.containerd), ("runc", rules.runc)}
         pinned |= {("cni-plugins", rules.cni_plugins), ("helm", rules.helm)}
-    images = list(BALANCER_IMAGES.values())
+    images = [*BALANCER_IMAGES.values(), policies.IMAGE]
     for addon in KNOWN.values():
         pinned.add((addon.name, addon.version))
         images += addon.images

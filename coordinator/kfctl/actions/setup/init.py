@@ -529,7 +529,7 @@ async def check_host(spec: NodeSpec, *extra_checks: Awaitable[list[Check]]) -> l
 
     Checks that `spec` ignores are left out. If it has no artifacts, the agent runs only those that need no bundle.
     """
-    results = await asyncio.gather(_run_agent_preflight(spec), *extra_checks)
+    results = await asyncio.gather(run_agent_preflight(spec), *extra_checks)
     checks = [check for check in chain.from_iterable(results) if not _is_ignored(check.name, spec.ignored_checks)]
     errors = [check for check in checks if check.severity == "error"]
     if errors:
@@ -539,6 +539,6 @@ async def check_host(spec: NodeSpec, *extra_checks: Awaitable[list[Check]]) -> l
     return checks
 
 
-async def _run_agent_preflight(spec: NodeSpec) -> list[Check]:
+async def run_agent_preflight(spec: NodeSpec) -> list[Check]:
     answer = await run("kubefort-agent", "preflight", stdin=document.encode(spec))
     return document.decode(answer.stdout.encode(), list[Check], "the output of `kubefort-agent preflight`")

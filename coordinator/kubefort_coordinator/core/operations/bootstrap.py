@@ -16,7 +16,7 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.artifacts.flag_names import require_known_flags, try_flags
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.load_balancers import require_image
+from kubefort_coordinator.core.desired.images import require_images
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.desired.version_overrides import require_etcd_flags
 from kubefort_coordinator.core.engine import concurrency
@@ -182,7 +182,7 @@ def _require_artifacts(arguments: BootstrapArguments, coordinator: Coordinator) 
     missing = [name for name in NEEDED if name not in available]
     if missing:
         raise Refused(f"bundle {version} is missing {', '.join(missing)}", "recreate it with `kfctl bundle create`")
-    require_image(arguments.cluster, artifacts)
+    require_images(arguments.cluster, artifacts)
 
     modes_by_component = {name: {arguments.cluster.component(name).run_mode} for name in components}
     for entry in arguments.hosts:

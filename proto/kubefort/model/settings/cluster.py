@@ -9,6 +9,7 @@ from typing import Annotated, Literal, NamedTuple, get_type_hints
 
 from kubefort.model.document import Document
 from kubefort.model.network.bgp import AddressMode, Bgp
+from kubefort.model.network.policies import PolicyMode
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.network.vip import ADVERTISEMENT_INTERVAL_MS, MOVE_AFTER_S, RESET_AFTER_S
 from kubefort.model.settings import named_addons
@@ -376,8 +377,8 @@ _UNREADABLE_SECRETS = "during the rollout, some API servers could not read the S
 class Cluster(Document, frozen=True):
     """The complete cluster settings: the input of `kfctl init` with defaults applied.
 
-    The defaults of `profiling` and `encryption_at_rest` are kubeadm's here. A new cluster gets the safer ones of
-    kubefort.config.loader.ClusterFile.
+    The defaults of `profiling`, `encryption_at_rest` and `network_policies` are kubeadm's here. A new cluster gets the
+    safer ones of kubefort.config.loader.ClusterFile.
     """
 
     kubernetes_version: Annotated[str, Setting("operation", public=True)]
@@ -410,9 +411,8 @@ class Cluster(Document, frozen=True):
     service_subnets: Annotated[tuple[str, ...], Setting(public=True)] = ("10.96.0.0/12",)
     """One Service subnet, or one for each IP family."""
     pod_network: Annotated[Literal["routed", "manifest", "external"], Setting(public=True)] = "routed"
-    """`routed` adds routes between hosts, through a tunnel if they are [not neighbors](host-network.md#pod-network),
-    and does not enforce NetworkPolicy. With `manifest`, an add-on provides the pod network. With `external`, you
-    install one."""
+    """`routed` adds routes between hosts, through a tunnel if they are [not neighbors](host-network.md#pod-network).
+    With `manifest`, an add-on provides the pod network. With `external`, you install one."""
     container_runtime: Annotated[ContainerRuntime, Setting("rollout", ("containerd",), public=True)] = (
         ContainerRuntime()
     )
@@ -557,6 +557,11 @@ class Cluster(Document, frozen=True):
 
     Example: [nvme_tcp]
     """
+    network_policies: Annotated[PolicyMode, Setting("rollout", public=True)] = "unmanaged"
+    """With `enforced`, Kubefort [enforces NetworkPolicy](../tasks/network-policies.md) on `podNetwork: routed`. With
+    `ignored`, you accept that policies have no effect. With `unmanaged`, you provide an enforcer, and `kfctl status`
+    reports policies that have none. That is the default with another pod network, or with the add-on
+    `kube-network-policies`."""
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

@@ -17,7 +17,7 @@ CURRENT = 2
 ADMISSION_PLUGINS_ADD_UP = 2
 """From this version on, `enable-admission-plugins` in `extraArgs` adds to Kubefort's own plugins."""
 
-NEWER_SETTINGS = {"store": FIRST, "deadHostSeconds": FIRST}
+NEWER_SETTINGS = {"store": FIRST, "deadHostSeconds": FIRST, "networkPolicies": 2}
 """A path in cluster.yaml → the version that gave it its present default. Clusters from before 0.1.0 can have 0."""
 
 

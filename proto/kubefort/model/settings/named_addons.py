@@ -88,8 +88,8 @@ KNOWN = {
     ENFORCER: NamedAddon(
         ENFORCER,
         url="https://raw.githubusercontent.com/kubernetes-sigs/kube-network-policies/{}/install.yaml",
-        version="v1.1.1",
-        sha256="5491e0364d32e74807bc80abcf4264a2e9b9a98c6d4a96cf55dc7770fae1aa19",
+        version="v1.2.0",
+        sha256="640ec607b1251094106e417c426bc9c03063b79180eacfb18f22df5728176063",
         modules=("nft_queue", "nfnetlink_queue"),
     ),
 }

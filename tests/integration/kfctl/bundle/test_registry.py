@@ -22,6 +22,7 @@ from kfctl.cli.source_options import RELEASES, Sources
 from kfctl.main import cli
 from kfctl.output.progress import reporter
 from kubefort.errors import InvalidInput, Refused, Unavailable
+from kubefort.model.network import policies
 from kubefort.model.releases.bundle import Manifest
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import parse, rules
@@ -32,7 +33,7 @@ from tests.lab import debian
 from tests.support.agent.specs import make_spec
 from tests.support.netns.hosts import wait_for
 from tests.support.servers import mirror
-from tests.support.servers.images import TAG, assert_archive, image, push
+from tests.support.servers.images import TAG, assert_archive, image, push, push_enforcer
 from tests.support.servers.processes import run_process
 from tests.support.servers.registry import KeyPair, Reply, Request, docker_registry, redirect, serving, token_registry
 
@@ -51,6 +52,7 @@ def public(storage: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     with docker_registry(tmp_path_factory.mktemp("public"), storage) as url:
         for repository in ("etcd", "metallb/controller", "ingress/controller", "other/etcd", "library/haproxy"):
             push(url, repository)
+        push_enforcer(url)
         yield url
 
 
@@ -331,9 +333,9 @@ def test_images_with_the_same_name_are_all_kept(public: str, tmp_path: Path) -> 
     mirrors = [f"--registry-mirror={host}={public}" for host in ("a.example", "b.example", "docker.io")]
     manifest = create(public, tmp_path, *images, *mirrors, "--containerd=none", "--cni-plugins=none")
     found = [each for each in manifest.artifacts if each.kind != "binary"]
-    assert [each.ref for each in found] == [ETCD, f"docker.io/library/haproxy:{TAG}", *others]
+    assert [each.ref for each in found] == [ETCD, policies.IMAGE, f"docker.io/library/haproxy:{TAG}", *others]
     names = [each.name for each in found]
-    assert (names[:2], len({*names})) == (["etcd", "haproxy"], len(found))
+    assert (names[:3], len({*names})) == (["etcd", policies.IMAGE_NAME, "haproxy"], len(found))
     for each in found:
         assert_archive(tmp_path / each.file, each.ref, "amd64")
 

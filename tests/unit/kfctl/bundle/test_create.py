@@ -142,6 +142,7 @@ def test_bundle_is_created_verified_and_not_downloaded_twice(release: Site, tmp_
     assert names == binaries | {
         ("image", "etcd"): "registry.k8s.io/etcd:3.6.13-0",
         ("image", "coredns"): "registry.k8s.io/coredns/coredns:v1.13.1",
+        ("image", "kube-network-policies"): "registry.k8s.io/networking/kube-network-policies:v1.2.0",
     }
     assert (directory / "bin" / "etcdctl").read_bytes() == b"an etcdctl"
     assert (directory / "bin" / "kubelet").stat().st_mode & 0o777 == 0o755
@@ -168,7 +169,7 @@ def test_verify_lists_each_damaged_file(release: Site, tmp_path: Path) -> None:
     result = CliRunner().invoke(cli, ["verify", str(directory)])
     assert result.exit_code == 1
     lines = result.stderr.splitlines()
-    assert lines[0].endswith("3 of 14 files are damaged:")
+    assert lines[0].endswith("3 of 15 files are damaged:")
     assert lines[1:3] == [
         "bin/crictl: 5 bytes, expected 8",
         f"bin/kubelet: checksum is {sha(b'A kubelet')}, expected {sha(b'a kubelet')}",

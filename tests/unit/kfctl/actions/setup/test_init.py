@@ -36,7 +36,7 @@ from tests.support.kfctl.cli import json_lines
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 from tests.support.kfctl.overviews import HOST as READY
 
-NEW = Cluster("v1.36.2", encryption_at_rest=True, profiling=False)
+NEW = Cluster("v1.36.2", encryption_at_rest=True, profiling=False, network_policies="enforced")
 CLUSTER = msgspec.structs.replace(NEW, endpoint="10.0.0.1:6443")
 HOST = HostOverview("cp1", "control-plane", "127.0.0.1", "node", 3, True)
 
