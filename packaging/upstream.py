@@ -15,6 +15,7 @@ from typing import Literal, NamedTuple
 
 from kubefort.kubeadm.names import BALANCER_IMAGES
 from kubefort.model import versions
+from kubefort.model.network import policies
 from kubefort.model.releases.runtimes import numbers
 from kubefort.model.settings import named_addons
 
@@ -69,7 +70,7 @@ def pins() -> dict[str, list[str]]:
         pinned += [("kubernetes", f"1.{minor}.{patch}"), ("crictl", versions.crictl_release(minor))]
         pinned += [("containerd", rules.containerd), ("runc", rules.runc)]
         pinned += [("cni-plugins", rules.cni_plugins), ("helm", rules.helm)]
-    images = list(BALANCER_IMAGES.values())
+    images = [*BALANCER_IMAGES.values(), policies.IMAGE]
     for addon in named_addons.KNOWN.values():
         pinned.append((addon.name, addon.version))
         images += addon.images

@@ -20,7 +20,8 @@ ALLOWED = {
     "not leader",
     "not supported for learner",
     "required revision has been compacted",
-    # the API server, OpenSSL through gRPC, age, nft, BIRD, nfpm
+    # the API server, OpenSSL through gRPC, age, nft, BIRD, nfpm, libyaml
+    "while increasing flow level",
     "namespaces ",
     "has expired",
     "not yet valid",

@@ -176,6 +176,7 @@ SAMPLES: dict[str, Any] = {
     ],
     "sysctls": {"vm.max_map_count": "262144"},
     "kernelModules": ["nvme_tcp"],
+    "networkPolicies": "ignored",
     "controlPlaneWorkloads": True,
     "fencing": {"enabled": True, "maxMissing": 2},
     "bgp": {

@@ -61,5 +61,5 @@ def test_only_the_matching_private_key_decrypts() -> None:
         encryption.encrypt(b"record", KEY)
     with pytest.raises(InvalidInput, match="cannot decrypt"):
         encryption.decrypt(encrypted, encryption.new_key())
-    with pytest.raises(InvalidInput, match="age1nonsense"):
+    with pytest.raises(InvalidInput, match="not an age public key"):
         encryption.encrypt(b"record", "age1nonsense")
