@@ -12,7 +12,7 @@ from kubefort.model import versions
 from tests.gate.journeys import JOURNEYS, OFFICIAL_JOURNEYS, Journey
 from tests.gate.requirements import LAB, OFFICIAL, SOURCES
 from tests.gate.runner import Gate, Route
-from tests.lab import artifacts, bundle, paths
+from tests.lab import artifacts, bundle, paths, small_bundle
 from tests.support.paths import REPOSITORY
 from tests.tools import record
 
@@ -25,6 +25,7 @@ SETTINGS = (
     artifacts.SOURCE_VARIABLE,
     artifacts.VERSIONS_VARIABLE,
     bundle.OFFICIAL_VARIABLE,
+    small_bundle.IMAGES_VARIABLE,
 )
 """Variables that would change what a journey tests."""
 

@@ -102,15 +102,15 @@ class VirtualMachine(Host):
     def allow_realtime(self, *units: str) -> None:
         """Do nothing: a host with its own kernel has the whole real-time budget."""
 
-    def slow_down_clock(self) -> None:
-        """If the CPU is emulated, reboot with a clock that runs CLOCK_SLOWDOWN times slower than real time.
+    def slow_down_clock(self, factor: int = CLOCK_SLOWDOWN) -> None:
+        """If the CPU is emulated, reboot with a clock that runs `factor` times slower than real time.
 
         To the guest, its CPU is then that much faster, so its timeouts hold under emulation, and its periodic work
         leaves time for the rest. Use it only for a host that works alone: it falls behind the clocks of all others.
         """
         if self.accelerator == "kvm":
             return
-        self._file("slow-clock").touch()
+        self._file("slow-clock").write_text(str(factor))
         self.reboot()
 
     # -- commands
@@ -162,7 +162,7 @@ class VirtualMachine(Host):
             console.write(POWER_ON)
         command = self._qemu_command()
         if self._file("slow-clock").exists():  # see slow_down_clock
-            command = qemu.with_slow_clock(command, CLOCK_SLOWDOWN)
+            command = qemu.with_slow_clock(command, int(self._file("slow-clock").read_text()))
         run(*command)
         run("ip", "link", "set", self.cable(), "master", network.bridge_name(self.address), "up")
 

@@ -143,7 +143,7 @@ def test_each_gate_has_its_own_versions_bundles_and_record(top: Path, monkeypatc
 
     assert gate(monkeypatch, "--source=official") == 0
     official = record.load(top / runner.OFFICIAL_RECORD)
-    assert {*official} == {*ordinary, "add-ons"}
+    assert {*official} == {*ordinary, "add-ons", "policies"}
     assert record.load(top / runner.RECORD) == ordinary
     old, new = map(versions.parse, official["quickstart"].ran["kubelet"])
     assert (str(new), old.minor) == (versions.pinned(versions.DEFAULT), new.minor - 1)
