@@ -49,7 +49,7 @@ def _tag(archive: Path) -> str:
     try:
         with tarfile.open(archive) as tar:
             manifest = tar.extractfile("manifest.json")
-            (image,) = json.load(manifest) if manifest else ()
+            (image,) = json.load(manifest) if manifest else []
         (tag,) = image["RepoTags"]
     except (OSError, tarfile.TarError, LookupError, ValueError, TypeError) as error:
         raise LabError(
