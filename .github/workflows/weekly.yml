@@ -15,7 +15,8 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        journey: [quickstart, lived-in, run-modes, disasters, adoption, one-host, self-upgrade, bad-settings, add-ons]
+        journey:
+          [quickstart, lived-in, run-modes, disasters, adoption, one-host, self-upgrade, bad-settings, add-ons, policies]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:

@@ -19,6 +19,7 @@ from tests.gate.scenarios import (
     diagnosis,
     healing,
     joining,
+    network_policies,
     restores,
     rollouts,
     run_modes,
@@ -146,6 +147,15 @@ OFFICIAL_JOURNEYS = (
             addons.a_claim_is_bound_and_outlives_its_pod,
             addons.kubectl_top_shows_nodes_and_pods,
             addons.a_policy_denies_a_connection,  # last, so that the others test what --basic-addons has installed
+        ),
+    ),
+    Journey(
+        "policies",
+        network_policies.one_virtual_machine,
+        (
+            network_policies.policies_allow_only_what_they_name,
+            network_policies.a_broken_enforcer_is_reported_and_repaired,
+            network_policies.no_pod_is_unprotected_after_a_power_cut,
         ),
     ),
 )
