@@ -32,7 +32,7 @@ async def test_the_fuzzer_finds_planted_faults(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setitem(access.ACCESS, "/kubefort.v1.ControlService/ListTokens", access.Access(hosts=True))
     monkeypatch.setattr(Control, "ListBundles", crash)
     monkeypatch.setattr(rpcs, "CALLERS", {name: rpcs.CALLERS[name] for name in ("viewer", "worker")})
-    result = await rpcs.run("short", 100, tmp_path)
+    result = await rpcs.run("short", 300, tmp_path)
     assert any(each.startswith("ListBundles") for each in result.crashes)
     assert any(each.startswith("ListTokens as worker") for each in result.unauthorised)
 

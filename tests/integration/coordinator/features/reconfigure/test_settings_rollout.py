@@ -102,6 +102,6 @@ async def test_a_setting_that_restarts_nothing_needs_no_rollout(running: Running
     ((kind, arguments),) = planner.plan(ApplyArguments("f", content), running.world.coordinator).operations
     state = await running.end((await running.start(kind, arguments)).id)
     recorded = running.world.coordinator.records.require_cluster().cluster
-    assert [each.name for each in state.phases] == ["apply-objects"]
+    assert [each.name for each in state.phases] == ["apply-objects", "prune-files"]
     assert (recorded.etcd_snapshots.retention, recorded.reboot_schedule.update) == (2, True)
     assert not running.world.coordinator.publisher.spec("cp-1").cluster.reboot_schedule.update

@@ -433,6 +433,7 @@ async def test_a_forged_backup_is_told_from_the_clusters_own(cluster: Running, t
     for each in (first, second):
         with pytest.raises(Refused):
             await prepare(cluster, ca_cert_hashes=(each,))
+    file.unlink()  # a backup does not replace a file that lacks the ID of its cluster
     await backup.save(coordinator.directory, file, "passphrase")
     assert not await unverified("passphrase")
 
