@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kfctl.actions.setup import init
 from kfctl.actions.setup.init_config import InitOptions, choose_version
-from kfctl.local import this_host
+from kfctl.local import disks, this_host
 from kfctl.local.enrolment import enrolled
 
 
@@ -24,6 +24,7 @@ async def require_policy_support(options: InitOptions, *, dry_run: bool) -> None
         return
     if not dry_run:
         this_host.require_root("init")
+        disks.require_data()  # without its disk, the host would seem new
         if enrolled() is not None:  # a second run continues with the settings of the first
             return
     file, host = init.read_cluster_file(options, note=lambda _: None)  # `init` prints the warnings

@@ -20,6 +20,7 @@ NAMES = {name for each in msgspec.structs.fields(Cluster) for name in (each.name
 
 TRANSLATES_FROM_KUBEADM = "coordinator/kfctl/actions/adoption/adopt_config.py"
 OUTLINES_SECRET_SETTINGS = "proto/kubefort/redaction/settings.py"
+DATES_THE_DEFAULTS = "proto/kubefort/model/settings/defaults.py"
 
 
 def listed(source: str) -> Iterator[set[object]]:
@@ -32,7 +33,7 @@ def listed(source: str) -> Iterator[set[object]]:
 
 def test_no_other_module_keeps_a_list_of_settings() -> None:
     lists = {str(path.relative_to(ROOT)) for path in SOURCES if any(len(each) > 3 for each in listed(path.read_text()))}
-    assert lists == {TRANSLATES_FROM_KUBEADM, OUTLINES_SECRET_SETTINGS}
+    assert lists == {TRANSLATES_FROM_KUBEADM, OUTLINES_SECRET_SETTINGS, DATES_THE_DEFAULTS}
 
 
 def test_only_a_rollout_restarts_components() -> None:

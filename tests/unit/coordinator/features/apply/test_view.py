@@ -145,7 +145,6 @@ COMPLETE = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "complete": True
 KEPT = {
     *(KEYS[name] for name, setting in SETTINGS.items() if setting.change == "never"),
     *("kubernetesVersion", "trustedKeys", "files", "addons", "nodePools"),
-    "networkPolicies",  # its default is newer than the cluster of `create`
 }
 
 
