@@ -14,7 +14,7 @@ from tests.lab.artifacts import CURRENT
 from tests.lab.vm import VirtualMachine
 from tests.support.cluster import checks, emulation, findings, services, tenant_pods
 from tests.support.cluster.operator import BUNDLE, CLUSTER_FILE, Operator
-from tests.support.cluster.tenant_pods import FRIENDS, SERVICE_PORT, SHOP, STRANGERS, TARGETS, Addresses, peer, policy
+from tests.support.cluster.tenant_pods import FRIENDS, SERVICE_PORT, SHOP, TARGETS, VISITORS, Addresses, peer, policy
 
 CLOCK_SLOWDOWN = 4
 """Less than the lab's default, because these scenarios mostly wait for the host's timers."""
@@ -58,10 +58,10 @@ def one_virtual_machine(lab: Lab) -> Iterator[Operator]:
 
 
 def _expect(
-    operator: Operator, addresses: Addresses, what: str, *, friend: frozenset[str], stranger: frozenset[str]
+    operator: Operator, addresses: Addresses, what: str, *, friend: frozenset[str], visitor: frozenset[str]
 ) -> None:
     """Wait until the two clients reach exactly these targets, twice in a row, because a slow answer looks denied."""
-    expected = {FRIENDS: friend, STRANGERS: stranger}
+    expected = {FRIENDS: friend, VISITORS: visitor}
 
     def matches() -> bool:
         for namespace in (*expected, *expected):
@@ -83,30 +83,30 @@ def _expect_outside(operator: Operator, addresses: Addresses, *, is_reached: boo
 
 
 def _expect_all_open(operator: Operator, addresses: Addresses) -> None:
-    _expect(operator, addresses, "without a policy, all connections work", friend=TARGETS, stranger=TARGETS)
+    _expect(operator, addresses, "without a policy, all connections work", friend=TARGETS, visitor=TARGETS)
     _expect_outside(operator, addresses, is_reached=True)
 
 
 def _expect_all_policies(operator: Operator, addresses: Addresses) -> None:
-    _expect(operator, addresses, "all policies are enforced", friend=SERVED | {"dns"}, stranger=OUTSIDE_THE_SHOP)
+    _expect(operator, addresses, "all policies are enforced", friend=SERVED | {"dns"}, visitor=OUTSIDE_THE_SHOP)
     _expect_outside(operator, addresses, is_reached=False)
 
 
-def _wait_for_stranger(operator: Operator, *, is_open: bool) -> None:
-    """Wait until the stranger's next three tries of the server have this result. It needs no `kubectl exec`."""
-    before = len(tenant_pods.attempts(operator.first, STRANGERS))
+def _wait_for_visitor(operator: Operator, *, is_open: bool) -> None:
+    """Wait until the visitor's next three tries of the server have this result. It needs no `kubectl exec`."""
+    before = len(tenant_pods.attempts(operator.first, VISITORS))
 
     def has_result() -> bool:
-        latest = tenant_pods.attempts(operator.first, STRANGERS)[before:][-3:]
+        latest = tenant_pods.attempts(operator.first, VISITORS)[before:][-3:]
         return [attempt.is_open for attempt in latest] == [is_open] * 3
 
-    what = f"the stranger is {'admitted' if is_open else 'denied'}"
+    what = f"the visitor is {'admitted' if is_open else 'denied'}"
     operator.retry(what, has_result, 180 * operator.first.time_factor, 3)
 
 
 def _delete_policies(operator: Operator) -> None:
     operator.kubectl("delete", "networkpolicies", "--all", "--all-namespaces")
-    _wait_for_stranger(operator, is_open=True)
+    _wait_for_visitor(operator, is_open=True)
 
 
 def _server_readiness(operator: Operator) -> tuple[str, str]:
@@ -132,20 +132,20 @@ def policies_allow_only_what_they_name(operator: Operator) -> None:
     _expect_all_open(operator, addresses)
 
     services.apply(operator, DENY_ALL)
-    _expect(operator, addresses, "default deny", friend=OUTSIDE_THE_SHOP, stranger=OUTSIDE_THE_SHOP)
+    _expect(operator, addresses, "default deny", friend=OUTSIDE_THE_SHOP, visitor=OUTSIDE_THE_SHOP)
     _expect_outside(operator, addresses, is_reached=False)
     with operator.steps.step("the API server and Kubefort's checks work"):
         _check_own_traffic(operator)
 
     machine = {"ipBlock": {"cidr": f"{operator.first.address.rpartition('.')[0]}.1/32"}}
     services.apply(operator, ADMIT_FRIENDS, policy(SHOP, "machine", ingress=[{"from": [machine]}]))
-    _expect(operator, addresses, "one namespace, one port", friend=OUTSIDE_THE_SHOP | SERVED, stranger=OUTSIDE_THE_SHOP)
+    _expect(operator, addresses, "one namespace, one port", friend=OUTSIDE_THE_SHOP | SERVED, visitor=OUTSIDE_THE_SHOP)
     _expect_outside(operator, addresses, is_reached=True)
 
     services.apply(operator, ONLY_TO_SHOP)
-    _expect(operator, addresses, "egress without DNS", friend=SERVED, stranger=OUTSIDE_THE_SHOP)
+    _expect(operator, addresses, "egress without DNS", friend=SERVED, visitor=OUTSIDE_THE_SHOP)
     services.apply(operator, TO_DNS)
-    _expect(operator, addresses, "egress with DNS", friend=SERVED | {"dns"}, stranger=OUTSIDE_THE_SHOP)
+    _expect(operator, addresses, "egress with DNS", friend=SERVED | {"dns"}, visitor=OUTSIDE_THE_SHOP)
 
     assert _server_readiness(operator) == readiness, "no policy admits the kubelet's probes, and they must pass"
     _delete_policies(operator)
@@ -159,7 +159,7 @@ def _expect_reported_leak(operator: Operator) -> None:
         return (NOT_ENFORCED, [operator.first.name]) in errors
 
     operator.retry(f"kfctl status reports {NOT_ENFORCED}", is_reported, 120 * operator.first.time_factor, 5)
-    _wait_for_stranger(operator, is_open=True)
+    _wait_for_visitor(operator, is_open=True)
 
 
 def _enforcer_pod(operator: Operator) -> Any:
@@ -173,9 +173,9 @@ def _enforcer_pod(operator: Operator) -> Any:
 def a_broken_enforcer_is_reported_and_repaired(operator: Operator) -> None:
     """Each fault lasts until the scenario allows its repair, so that `kfctl status` cannot come too late."""
     host = operator.first
-    _wait_for_stranger(operator, is_open=True)
+    _wait_for_visitor(operator, is_open=True)
     services.apply(operator, DENY_ALL)
-    _wait_for_stranger(operator, is_open=False)
+    _wait_for_visitor(operator, is_open=False)
 
     with operator.steps.step("the enforcer is Ready without its rules"):
         operator.kfctl("node", "pause", host.name)
@@ -184,7 +184,7 @@ def a_broken_enforcer_is_reported_and_repaired(operator: Operator) -> None:
         (before,) = _enforcer_pod(operator)["status"]["containerStatuses"]
         assert before["ready"]
         operator.kfctl("node", "unpause", host.name)
-        _wait_for_stranger(operator, is_open=False)
+        _wait_for_visitor(operator, is_open=False)
 
         def was_restarted() -> bool:
             (after,) = _enforcer_pod(operator)["status"]["containerStatuses"]
@@ -196,7 +196,7 @@ def a_broken_enforcer_is_reported_and_repaired(operator: Operator) -> None:
         _patch_enforcer(operator, nodeSelector={"no-node": "has-this"})
         _expect_reported_leak(operator)
         operator.kubectl("delete", *DAEMON_SET)
-        _wait_for_stranger(operator, is_open=False)
+        _wait_for_visitor(operator, is_open=False)
     _delete_policies(operator)
 
 
@@ -225,21 +225,21 @@ def no_pod_is_unprotected_after_a_power_cut(operator: Operator) -> None:
     """
     host = operator.first
     _expect_all_open(operator, Addresses.of(operator))
-    assert all(tenant_pods.attempts(host, namespace)[-1].is_open for namespace in (FRIENDS, STRANGERS))
+    assert all(tenant_pods.attempts(host, namespace)[-1].is_open for namespace in (FRIENDS, VISITORS))
     _delay_enforcer_at_next_boot(operator)
     services.apply(operator, *ALL_POLICIES)
-    _wait_for_stranger(operator, is_open=False)
+    _wait_for_visitor(operator, is_open=False)
 
     with operator.steps.step("cut the power, until both clients run"):
         operator.lab.cut_power(host)
         host.start()
-        operator.retry("the stranger tries", lambda: tenant_pods.attempts(host, STRANGERS), 300 * host.time_factor, 10)
+        operator.retry("the visitor tries", lambda: tenant_pods.attempts(host, VISITORS), 300 * host.time_factor, 10)
         operator.retry("the friend tries", lambda: tenant_pods.attempts(host, FRIENDS), 60 * host.time_factor, 5)
     tenant_pods.wait_until_ready(operator)
     _expect_all_policies(operator, Addresses.of(operator))
 
     leaks = {}
-    for namespace in (FRIENDS, STRANGERS):
+    for namespace in (FRIENDS, VISITORS):
         attempts = tenant_pods.attempts(host, namespace)
         leaks[namespace] = [attempt.uptime for attempt in attempts if attempt.is_open]
         unprotected_s = leaks[namespace][-1] - attempts[0].uptime if leaks[namespace] else 0
@@ -247,7 +247,7 @@ def no_pod_is_unprotected_after_a_power_cut(operator: Operator) -> None:
             f"{namespace}/client began {attempts[0].uptime:.1f} s after the boot, and was unprotected for "
             f"{unprotected_s:.1f} s: {len(leaks[namespace])} of {len(attempts)} connections passed"
         )
-    assert leaks == {FRIENDS: [], STRANGERS: []}
+    assert leaks == {FRIENDS: [], VISITORS: []}
 
     _patch_enforcer(operator, initContainers=None)
     _delete_policies(operator)

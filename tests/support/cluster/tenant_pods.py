@@ -3,7 +3,7 @@
 shop/server         serves PAGE on two ports. Its Service has the first, and kubelet probes the second
 shop/on-host        is in the host's network
 friends/client      both clients can try each of TARGETS, and log one connection that they try all the time
-strangers/client
+visitors/client
 """
 
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from tests.lab import Host, LabError, bundle
 from tests.support.cluster import checks, services
 from tests.support.cluster.operator import Operator
 
-SHOP, FRIENDS, STRANGERS = "shop", "friends", "strangers"
+SHOP, FRIENDS, VISITORS = "shop", "friends", "visitors"
 SERVICE_PORT, PROBED_PORT = 8080, 8081
 KUBELET_PORT = 10250
 TARGETS = frozenset({"pod", "other-port", "service", "balancer", "neighbour", "host", "dns"})
@@ -40,10 +40,10 @@ while :; do
 done"""
 CLIENTS = {
     FRIENDS: f"{THIS_BOOT}address=$HOST_IP port={KUBELET_PORT}{TRY_FOREVER}",
-    STRANGERS: f"""{THIS_BOOT}until read -r address <$boot/server; do sleep 0.2; done 2>/dev/null
+    VISITORS: f"""{THIS_BOOT}until read -r address <$boot/server; do sleep 0.2; done 2>/dev/null
 port={SERVICE_PORT}{TRY_FOREVER}""",
 }
-"""From its first instant, the friend tries to leave its pod, and the stranger to enter the server's."""
+"""From its first instant, the friend tries to leave its pod, and the visitor to enter the server's."""
 
 
 def _object(api_version: str, kind: str, namespace: str, name: str, spec: dict[str, Any]) -> dict[str, Any]:
@@ -84,7 +84,7 @@ def _pod(namespace: str, name: str, script: str, *, host_network: bool = False, 
 
 def deploy(operator: Operator) -> None:
     """Start the pods, and wait until they are Ready."""
-    names = (SHOP, FRIENDS, STRANGERS)
+    names = (SHOP, FRIENDS, VISITORS)
     services.apply(operator, *({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}} for name in names))
     probe = {"httpGet": {"port": PROBED_PORT}, "periodSeconds": 3, "timeoutSeconds": 3, "failureThreshold": 3}
     ports = [{"port": services.HTTP_PORT, "targetPort": SERVICE_PORT}]
