@@ -9,7 +9,7 @@ SHELL := /bin/bash
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
-OURS := proto agent coordinator tests packaging
+SOURCES := proto agent coordinator packaging
 # After `su` without `-`, PATH lacks these directories, and git refuses a checkout that another user owns.
 export PATH := $(PATH):/usr/local/sbin:/usr/sbin:/sbin
 ifndef GIT_CONFIG_COUNT
@@ -128,13 +128,13 @@ lint: $(READY) ## Run ruff, mypy, import-linter, buf and actionlint, and check g
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS)
 
 lint-style: $(READY)
-	$(BIN)/ruff check --quiet $(OURS)
+	$(BIN)/ruff check --quiet $(SOURCES) tests
 
 lint-format: $(READY)
-	$(BIN)/ruff format --quiet --check $(OURS)
+	$(BIN)/ruff format --quiet --check $(SOURCES) tests
 
 lint-types: $(READY)
-	$(BIN)/mypy $(OURS)
+	$(BIN)/mypy $(SOURCES)
 
 lint-imports: $(READY)
 	$(BIN)/lint-imports
