@@ -1,7 +1,7 @@
 """Import modules from the package's archives (see archive.py). The package's Python runs this file when it starts.
 
-With the modules as ordinary files, the package has 6,700 files instead of 240, and dpkg takes 10 s instead of 2 s to
-install it. The goal is 5 s (`make bench-install`).
+Without the archives, the package would have thousands of files. dpkg syncs each one, so the installation would take
+several times as long.
 
 Unlike zipimport, this importer keeps each archive open. A process that outlives a package upgrade therefore still
 imports the modules of its own version. Extension modules and data files are ordinary files in a directory that is named

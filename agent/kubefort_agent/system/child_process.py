@@ -1,6 +1,6 @@
 """Run work that needs a large library in a short-lived child process, to keep the library out of the agent's memory.
 
-cryptography would add 12 MB, which takes an agent that also uses Docker over its goal of 80 MB.
+cryptography alone would permanently add about 12 MB to the agent of every host.
 
 The child runs a module as a script. For each input line (a JSON list of requests), it writes one line with the list of
 responses (see `serve`). Concurrent requests are batched into one line.

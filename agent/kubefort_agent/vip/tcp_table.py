@@ -2,8 +2,8 @@
 
 The generators do one short, non-blocking step at a time, so the caller can stop between any two connections.
 
-pyroute2 can neither destroy a socket nor let the kernel filter by address. It needs 240 ms to list 4,000 sockets, in
-one step, where this module needs 5 ms.
+pyroute2 can neither destroy a socket nor let the kernel filter by address. It also lists all sockets in one
+step, which for thousands of them takes longer than the interval between two advertisements.
 """
 
 import contextlib

@@ -30,7 +30,7 @@ PATCHES = {
     37: 4,
     38: 0,
 }
-"""Minor version → its newest known patch, for use offline (the releases up to 2026-12-16).
+"""Minor version → its newest known patch, for use offline.
 
 The numbers come from public release notes, and are not confirmed by a download. Online, the download site is asked.
 """

@@ -2,7 +2,7 @@
 
 After it starts, kubelet skips all deletions until it has reached an API server (pkg/kubelet, deletePod: "sources aren't
 ready yet"). Such a pod prevents its replacement from starting, even if its container has exited. If the replacement is
-etcd or the API server, kubelet then never reaches an API server. Seen with v1.34.3 and v1.35.6.
+etcd or the API server, kubelet then never reaches an API server. At least v1.34.3 and v1.35.6 behave this way.
 
 The functions identify a pod's process by its `name` and, unless that is empty, by one `argument` of its command line.
 """

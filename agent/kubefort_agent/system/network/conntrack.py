@@ -1,6 +1,6 @@
 """Find open TCP connections in the kernel's conntrack table, with ctnetlink. Many kernels do not list it in /proc.
 
-A busy node has 100,000 entries. For each 1,000, pyroute2 needs 400 ms, and this module 15 ms.
+A busy node has 100,000 entries. pyroute2 would need over twenty times as long for them as this module.
 """
 
 import ipaddress

@@ -1,7 +1,7 @@
 """Find the networks of the host and the interfaces that reach them. Bonds and VLANs are ordinary interfaces.
 
-This reads /proc, where a route with a gateway can be skipped without decoding it: with 5,000 routes, `subnets` takes
-10 ms, and pyroute2 400 ms.
+This reads /proc, where a route with a gateway can be skipped without decoding it. A host of a large cluster has
+thousands of those, and pyroute2 would decode them all.
 """
 
 import ipaddress

@@ -1,7 +1,7 @@
 """Detect changes to the kernel's packet filter rules with one netlink query, without starting a process.
 
-The agent asks every two seconds, which takes 0.02 ms. pyroute2 has no call for this query, and needs 0.5 ms to open
-a socket.
+The agent asks every two seconds. pyroute2 has no call for this query, and needs far longer to open a socket than the
+query takes.
 """
 
 from pathlib import Path

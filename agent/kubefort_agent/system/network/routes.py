@@ -2,8 +2,8 @@
 
 A destination is a packed address followed by its prefix length (kubefort.model.network.routes.pack_network).
 
-A host has a route to every other host, so reading and changing them does not use pyroute2. For 5,000 routes it needs
-400 ms and 18 MB to read them (20 ms here), and 2.6 s to add them (0.4 s here). The same goes for a lookup of each host.
+A host has a route to every other host, so reading and changing them does not use pyroute2. For thousands of routes,
+it needs many times the time of this module, and much memory. The same goes for a lookup of each host.
 """
 
 import asyncio

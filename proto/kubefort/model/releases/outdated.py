@@ -1,6 +1,6 @@
 """The releases of Kubernetes, etcd, containerd and runc that are out of support or have a known serious fault.
 
-Last checked on 2027-01-08. A version that the tables do not cover gets no warning.
+A version that the tables do not cover gets no warning.
 """
 
 import datetime
