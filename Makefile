@@ -72,12 +72,11 @@ apt-test: apt-unit
 ## Build
 
 .PHONY: generate
-generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, reference pages, support matrix and measured results
+generate: $(READY) ## Regenerate the protobuf code, JSON Schemas, reference pages and the tables of measured results
 	@$(PYTHON) proto/generate.py
 	@$(PYTHON) packaging/schemas.py generate
 	@$(PYTHON) packaging/reference.py
 	@$(PYTHON) packaging/cluster_reference.py
-	@$(PYTHON) -m tests.tools.matrix
 	@$(PYTHON) -m tests.tools.bench_tables
 
 .PHONY: schema-baseline
@@ -146,7 +145,6 @@ lint-generated: $(READY)
 	$(PYTHON) proto/generate.py --check
 	$(PYTHON) packaging/reference.py --check
 	$(PYTHON) packaging/cluster_reference.py --check
-	$(PYTHON) -m tests.tools.matrix --check
 	$(PYTHON) -m tests.tools.bench_tables --check
 
 lint-docs: docs
@@ -165,8 +163,8 @@ lint-schemas: $(READY)
 # Tests start Python hundreds of times and call fsync often, so cache bytecode, and keep their files in memory if they fit.
 IN_MEMORY = $(shell findmnt -nbo AVAIL,OPTIONS /dev/shm 2>/dev/null | awk '$$1 > 4e9 && !/noexec/ { print "TMPDIR=/dev/shm"; exit }')
 PYTEST = ulimit -S -d 4194304 && env --unset=PYTHONDONTWRITEBYTECODE $(IN_MEMORY) $(BIN)/pytest -q -o tmp_path_retention_policy=failed
-# The extended suite skips what has passed on this code, unless AGAIN=1. MINUTES limits the time of one file.
-RECORD := $(PYTHON) -m tests.tools.record run $(if $(AGAIN),--again) $(if $(MINUTES),--minutes=$(MINUTES))
+# Show a suite's output, and leave it in build/. tee must outlast Ctrl-C, because the suite then cleans up.
+REPORT = 2>&1 | { mkdir -p build/$@; tee --ignore-interrupts build/$@/report.txt; }
 PARALLEL := -n 2 --dist worksteal
 
 .PHONY: unit
@@ -176,7 +174,12 @@ unit: $(READY) apt-unit ## Run the unit tests
 .PHONY: integration
 integration: $(READY) apt-test ## Run the integration tests, with real binaries and network namespaces (root)
 	$(NEEDS_ROOT)
-	$(PYTEST) -n 4 --dist worksteal --timeout 300 tests/integration -m "not slow and not alone"  # mostly idle, so 4 workers
+	$(PYTEST) -n 4 --dist worksteal --timeout 300 tests/integration -m "not slow and not alone and not e2e"  # mostly idle, so 4 workers
+
+.PHONY: long-integration
+long-integration: $(READY) apt-test ## Run the integration tests that are marked e2e, because their real processes take long (root)
+	$(NEEDS_ROOT)
+	$(PYTEST) -n 4 --dist worksteal --timeout 600 tests/integration -m "e2e and not slow and not alone"
 
 .PHONY: timing
 timing: $(READY) apt-test ## Run the integration tests that measure failover times, which need an idle machine (root)
@@ -194,7 +197,7 @@ mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects on
 
 .PHONY: fuzz
 fuzz: $(READY) ## Fuzz the RPCs and parsers; variables: INPUTS (1000000), SEED
-	@$(RECORD) fuzz
+	@$(PYTHON) -u -m tests.fuzz.campaign $(INPUTS:%=--inputs=%) $(SEED:%=--seed=%) $(REPORT)
 
 .PHONY: explore
 explore: $(READY) ## Search for dead ends in a simulation; the last line is JSON; variables: SEQUENCES (2000), SEED, JOBS
@@ -206,44 +209,40 @@ parity: $(READY) ## Compare the generated files with kubeadm's, for the oldest a
 	env --unset=PYTHONDONTWRITEBYTECODE $(BIN)/pytest -q --timeout 2400 tests/parity -m "not slow"
 
 .PHONY: e2e
-e2e: $(READY) ## Run what CI runs on real hosts: parity, failover times, and the core of the release suite (root)
+e2e: $(READY) ## Run what CI runs on real hosts: parity, failover times, long integration tests, and the core of the release suite (root)
 	$(NEEDS_ROOT)
 	@$(MAKE) --no-print-directory -j2 TOGETHER=1 parity deb lab-prepare
-	@$(MAKE) --no-print-directory timing
+	@$(MAKE) --no-print-directory long-integration timing
 	$(BIN)/pytest -q --timeout 600 tests/e2e/test_lab.py tests/e2e/packaging/test_interpreter.py
-	@$(PYTHON) -m tests.gate --core --again
+	@$(PYTHON) -m tests.gate --core
 
 .PHONY: gate gate-requirements
-gate: $(if $(SOURCE),gate-requirements) deb ## Run the release suite: the journeys that a release must pass (root); variables: ONLY (journeys, or JOURNEY/SCENARIO), AGAIN, SOURCE (lab or official)
+gate: $(if $(SOURCE),gate-requirements) deb ## Run the release suite: the journeys that a release must pass (root); variables: ONLY (journeys, or JOURNEY/SCENARIO), SOURCE (lab or official)
 	$(NEEDS_ROOT)
-	@$(PYTHON) -m tests.gate $(if $(SOURCE),--source='$(SOURCE)') $(if $(AGAIN),--again) $(ONLY)
+	@$(PYTHON) -m tests.gate $(if $(SOURCE),--source='$(SOURCE)') $(ONLY)
 
 # This needs no .venv, so that it fails at once in a fresh clone too.
 gate-requirements:
 	@$(or $(wildcard $(PYTHON)),$(BASE_PYTHON)) -m tests.gate.requirements '$(SOURCE)' $(ONLY)
 
 .PHONY: extended
-extended: deb apt-test ## Run the extended suite, one file at a time (root, many hours); variables: FILES, AGAIN
+extended: deb apt-test ## Run the extended suite, one file at a time (root, many hours); variables: FILES, MINUTES (180, for one file)
 	$(NEEDS_ROOT)
-	@$(RECORD) extended $(FILES)
+	@$(PYTHON) -m tests.tools.extended $(MINUTES:%=--minutes=%) $(FILES)
 
 .PHONY: soak
 soak: deb ## Cut power at random under a database and rollouts; the last line is JSON (root); variables: CUTS (30), MODE, SEED
 	$(NEEDS_ROOT)
-	@code=0; $(RECORD) --again soak || code=$$?; sed -n '/^Result of /,$$p' build/results/tools/soak.log; exit $$code
-
-.PHONY: results
-results: $(READY) ## Show the last result of each file of the extended suite
-	@$(PYTHON) -m tests.tools.record status
+	@$(PYTHON) -u -m tests.tools.soak $(REPORT)
 
 .PHONY: bench
 bench: $(addprefix bench-,$(subst _,-,$(BENCHES))) ## Run all benchmarks in sequence (root)
 
 .PHONY: bench-release
-bench-release: deb ## Run and record the benchmarks that lead docs/measured.md (root, over two hours); variables: ONLY, AGAIN
+bench-release: deb ## Measure the figures of docs/measured.md again, and update the page (root, over two hours); variable: ONLY
 	$(NEEDS_ROOT)
 	@sh packaging/apt-needs ip=iproute2 unshare=util-linux
-	@$(PYTHON) -m tests.tools.bench_record $(if $(AGAIN),--again) $(ONLY)
+	@$(PYTHON) -m tests.tools.bench_record $(ONLY)
 
 bench-%: deb ## Run one benchmark; the last line of its output is JSON (root)
 	$(NEEDS_ROOT)

@@ -51,7 +51,7 @@ jobs:
       - name: Run the journey
         env:
           JOURNEY: ${{ matrix.journey }}
-        run: sudo --set-home make gate SOURCE=official ONLY="$JOURNEY" AGAIN=1
+        run: sudo --set-home make gate SOURCE=official ONLY="$JOURNEY"
       - name: Make the results and logs readable
         if: ${{ !cancelled() }}
         run: sudo mkdir -p build && sudo chmod -R a+rX build

@@ -1,6 +1,6 @@
 """make bench-busy: the real kfctl and coordinator upgrade 50 and then 500 simulated hosts while other people deploy.
 
-Hosts, Kubernetes and the clock are simulated; docs/measured-method.md lists the assumptions. Three hosts are the
+Hosts, Kubernetes and the clock are simulated; docs/measured.md lists the assumptions. Three hosts are the
 control plane. Each worker is 70% full with 20 pods. The workers are in ten racks, which take turns in their names.
     needed_a_person: How often the upgrade paused or failed. A person then repairs all broken deploys, and resumes it.
     emptied: Workloads of two or more pods whose last ready pod Kubefort evicted or deleted.

@@ -9,7 +9,7 @@ The years pass twice: with three coordinators, and with one that never restarts.
         divided by its size after a third of the time. The audit log does not count.
     bundles: The most that a coordinator has at the end.
     unrestorable: Kept snapshots that `kfctl etcd snapshot verify` or `kfctl restore --dry-run` refuses at the end.
-docs/measured-method.md has the details.
+docs/testing.md lists the simulation's limits.
 
 Variables: MONTHS=36. COORDINATORS=3,1 chooses the runs. VERBOSE=1 prints the sizes of all parts every month.
 """

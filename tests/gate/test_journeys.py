@@ -11,7 +11,7 @@ from tests.lab import Lab
 from tests.support.cluster import checks, services
 from tests.support.cluster.operator import Operator
 from tests.support.paths import REPOSITORY
-from tests.tools.record import PROGRESS
+from tests.tools.suite import PROGRESS
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -44,7 +44,9 @@ def reported(title: str, lab: Lab) -> Iterator[None]:
     finally:
         print(f"\n{PROGRESS}{title:<60}{result}{time.monotonic() - begin:6.0f} s", flush=True)
         if result != "passed":
-            lab.logs(REPOSITORY / "build/logs" / lab.name)
+            directory = REPOSITORY / "build/logs" / lab.name
+            lab.logs(directory)
+            print(f"{PROGRESS}the hosts' logs are in {directory}", flush=True)
 
 
 class Clusters(contextlib.ExitStack):

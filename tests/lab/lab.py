@@ -357,7 +357,7 @@ class Lab:
     # -- logs
 
     def observe(self) -> None:
-        """Note the hosts and the versions that run on them now, if this run is being recorded."""
+        """Note the hosts and the versions that run on them now, for a suite's report."""
 
         def observe_host(host: Host) -> None:
             notes.observe(host, "VM" if isinstance(host, VirtualMachine) else "container")

@@ -1,4 +1,4 @@
-"""Note what really ran, for the recorded results. Nothing is noted unless VARIABLE names a file."""
+"""Note what really ran, for a suite's report. Nothing is noted unless VARIABLE names a file."""
 
 import contextlib
 import os

@@ -1,134 +1,95 @@
-"""make bench-release: run the headline benchmarks, and keep each one's last line of JSON in tests/bench/results.json.
-
-A benchmark that is recorded for this product does not run again, so the same command continues after an interruption.
-"""
+"""make bench-release: run the benchmarks of docs/measured.md, and replace their figures in tests/bench/results.json."""
 
 import argparse
 import json
 import os
+import platform
 import sys
-import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
+import kubefort
 import msgspec
 
+from tests.support.cluster.dead_host import Loss, summary
 from tests.support.paths import REPOSITORY
-from tests.tools import record
+from tests.tools import bench_tables, suite
+from tests.tools.bench_tables import BENCHMARKS, Benchmark, Figures, Measurement
+from tests.tools.suite import Job, Outcome
 
-RECORD = "tests/bench/results.json"
 LIMIT_MINUTES = 60
 SETTINGS = (
-    *record.SETTINGS,
-    *("HOSTS", "MINUTES", "ROLLBACK_MINUTES", "ATTACKS", "ALONE"),
+    *("MODE", "VERSION", "SEED", "STEP", "HOSTS", "MINUTES", "ROLLBACK_MINUTES", "ATTACKS", "ALONE"),
     *("CLUSTERS", "CLUSTER", "JOBS", "REJUDGE"),
 )
 """Variables that would change what a benchmark measures, as do those that start with BENCH_."""
 
 
-@dataclass(frozen=True)
-class Benchmark:
-    """A module of tests/bench, by the name in its make target, and the variables with which a release runs it.
-
-    With `fails_on_missed_goal`, its exit code is 1 also after a complete run that has missed a goal.
-    """
-
-    name: str
-    settings: dict[str, str] = field(default_factory=dict)
-    fails_on_missed_goal: bool = False
-
-    @property
-    def command(self) -> str:
-        return " ".join([*map("=".join, self.settings.items()), f"make bench-{self.name}"])
+def figures_of(benchmark: Benchmark, line: dict[str, Any]) -> Figures:
+    """Return the figures that the pages show, from the benchmark's last line of JSON."""
+    values = dict(line)
+    if benchmark.name == "upgrade":
+        for tool, details in line["details"].items():
+            values[f"{tool}_requests"] = sum(details["requests"].values())
+    if benchmark.name == "dead-host":
+        losses = [Loss(row["host"], **row["peer"]) for row in line["rows"]]
+        for key, gap in summary(losses).items():
+            values[f"peer_{key}"] = gap
+    return {key: values[key] for key in benchmark.keys}
 
 
-HEADLINE = (
-    Benchmark("upgrade"),
-    Benchmark("dead-host"),
-    Benchmark("blackout"),
-    Benchmark("bootstrap", {"BENCH_ROUNDS": "3"}),
-    Benchmark("idle", {"BENCH_SECONDS": "90"}),
-    Benchmark("busy"),
-    Benchmark("tenant", {"ALONE": "0"}),
-    Benchmark("rollouts", {"SEED": "139"}, fails_on_missed_goal=True),
-)
+def machine() -> str:
+    """Describe this machine, such as "2 cores, 24 GB of memory and Debian 12"."""
+    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    release = platform.freedesktop_os_release()
+    system = f"{release['NAME'].split()[0]} {release.get('VERSION_ID', '')}".strip()
+    return f"{os.process_cpu_count()} cores, {memory / 2**30:.0f} GB of memory and {system}"
 
 
-class Measurement(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A benchmark's last run. `product` is the digest that the release suite records too, and `line` is its JSON.
-
-    `replaced` counts the earlier results for the same product, which this one has replaced.
-    """
-
-    date: str
-    command: str
-    product: str
-    seconds: int
-    line: dict[str, Any]
-    replaced: int = 0
+def _save(results: Path, name: str, figures: Figures) -> None:
+    measurements = bench_tables.load(results)
+    measurements[name] = Measurement(kubefort.__version__, machine(), figures)
+    results.write_bytes(msgspec.json.format(msgspec.json.encode(measurements)) + b"\n")
 
 
-def load(top: Path) -> dict[str, Measurement]:
-    file = top / RECORD
-    return msgspec.json.decode(file.read_bytes(), type=dict[str, Measurement]) if file.exists() else {}
+def run(benchmarks: Sequence[Benchmark], results: Path, directory: Path) -> int:
+    """Run the benchmarks, and save the figures of each complete run in `results`. Return the exit code."""
+    by_name = {benchmark.name: benchmark for benchmark in benchmarks}
 
+    def measure(job: Job, log: Path) -> Outcome:
+        benchmark = by_name[job.name]
+        outcome = suite.run_job(job, log)
+        lines = [line for line in log.read_text(errors="replace").splitlines() if line.startswith('{"bench": ')]
+        if not lines:
+            return replace(outcome, failure=outcome.failure or "no line of JSON")
+        # A bad figure is saved too. Otherwise the pages would keep an older and better one.
+        if not outcome.failure or benchmark.exits_on_bad_figure:
+            _save(results, benchmark.name, figures_of(benchmark, json.loads(lines[-1])))
+        return outcome
 
-def _measure(top: Path, benchmark: Benchmark, product: str) -> str:
-    """Run and record one benchmark. Return why it failed, and whether it is recorded, or ""."""
-    log, started = top / "build/results/bench" / f"{benchmark.name}.log", time.monotonic()
-    with patch.dict(os.environ, benchmark.settings):
-        failure, _ = record.execute(top, ("-m", f"tests.bench.{benchmark.name.replace('-', '_')}"), log, LIMIT_MINUTES)
-    if record.digest(top) != product:  # the package was built before this run
-        raise SystemExit("the product has changed since the benchmarks started; run them again")
-    lines = [line for line in log.read_text(errors="replace").splitlines() if line.startswith('{"bench": ')]
-    # A bad figure is recorded too. Otherwise the pages would keep an older and better one.
-    is_complete = bool(lines) and (not failure or benchmark.fails_on_missed_goal)
-    if not is_complete:
-        return f"failed, and not recorded: {failure or 'no line of JSON'}"
-    seconds = round(time.monotonic() - started)
-    recorded = load(top)
-    last = recorded.get(benchmark.name)
-    replaced = last.replaced + 1 if last and last.product == product else 0
-    measurement = Measurement(record.today(), benchmark.command, product, seconds, json.loads(lines[-1]), replaced)
-    record.write(top / RECORD, recorded | {benchmark.name: measurement})
-    print(f"  recorded after {seconds / 60:.1f} min", flush=True)
-    if failure:
-        return f"recorded, but it has missed a goal or left something unmeasured: {failure}"
-    return ""
-
-
-def run(top: Path, chosen: Sequence[Benchmark], *, again: bool = False) -> int:
-    """Run the benchmarks that are not recorded for this product, and return the exit code."""
-    product, failed = record.digest(top), []
-    for number, benchmark in enumerate(chosen, 1):
-        print(f"[{number}/{len(chosen)}] {benchmark.name}: ", end="")
-        last = load(top).get(benchmark.name)
-        if last and (last.product, last.command) == (product, benchmark.command) and not again:
-            print("recorded for this product; AGAIN=1 runs it")
-        elif failure := _measure(top, benchmark, product):
-            print(f"  {failure}", flush=True)
-            failed.append(benchmark.name)
-    print(f"Failed: {' '.join(failed)}" if failed else "Nothing failed.")
-    print(f"If {RECORD} has changed, run `make generate`, and commit it with the pages.")
-    return 1 if failed else 0
+    jobs = []
+    for name, benchmark in by_name.items():
+        module = f"tests.bench.{name.replace('-', '_')}"
+        jobs.append(Job(name, ("-m", module), LIMIT_MINUTES, benchmark.settings))
+    return suite.run("The run of the benchmarks", jobs, directory, measure)
 
 
 def main() -> int:
-    known = {each.name: each for each in HEADLINE}
+    known = {benchmark.name: benchmark for benchmark in BENCHMARKS}
     parser = argparse.ArgumentParser(prog="python -m tests.tools.bench_record", description=__doc__)
     parser.add_argument("only", nargs="*", help="run only these benchmarks")
-    parser.add_argument("--again", action="store_true", help="also run what is recorded")
     options = parser.parse_args()
     if unknown := [name for name in options.only if name not in known]:
         parser.error(f"cannot run {unknown[0]}: expected some of {', '.join(known)}")
     if changed := [key for key, value in os.environ.items() if value and (key in SETTINGS or key.startswith("BENCH_"))]:
-        parser.error(f"cannot record the benchmarks: {changed[0]} changes what they measure; unset it")
-    chosen = [known[name] for name in options.only or known]
-    return record.interruptible(lambda: run(REPOSITORY, chosen, again=options.again))
+        parser.error(f"cannot run the benchmarks: {changed[0]} changes what they measure; unset it")
+    code = run([known[name] for name in options.only or known], bench_tables.RESULTS, REPOSITORY / "build/bench")
+    bench_tables.main(check=False)
+    return code
 
 
 if __name__ == "__main__":
+    suite.interrupt_on_signals()
     sys.exit(main())

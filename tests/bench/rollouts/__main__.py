@@ -1,4 +1,4 @@
-"""Run and judge generated clusters. The last line of the output is JSON; docs/measured-method.md defines its fields.
+"""Run and judge generated clusters. The last line of the output is JSON; docs/testing.md defines its fields.
 
 Variables:
     SEED=1 and CLUSTERS=20 choose the clusters, and JOBS=5 of them run at once.

@@ -1,4 +1,4 @@
-"""Judge a history. This module imports nothing from Kubefort. docs/measured-method.md defines the figures."""
+"""Judge a history. This module imports nothing from Kubefort. docs/testing.md defines the figures."""
 
 import math
 import re

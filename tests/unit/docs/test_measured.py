@@ -5,19 +5,14 @@ import re
 from typing import Any, cast
 
 import pytest
-from msgspec.structs import replace
 
 from tests.bench import blackout, bootstrap, busy, dead_host, idle, tenant, upgrade
 from tests.bench.rollouts import judge
-from tests.gate.__main__ import route
-from tests.gate.journeys import JOURNEYS
 from tests.lab import Host
 from tests.support.cluster.dead_host import API, Loss
 from tests.support.cluster.tenant_watch import Window
-from tests.support.paths import REPOSITORY
-from tests.tools import bench_tables, matrix
-from tests.tools.bench_record import HEADLINE, Measurement
-from tests.tools.record import Result
+from tests.tools import bench_record, bench_tables
+from tests.tools.bench_tables import BENCHMARKS, Measurement
 
 Recorded = dict[str, Measurement]
 
@@ -57,84 +52,52 @@ def recorded(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     lines.append({"bench": "busy", **busy.summary(runs, busy.Run(50, hosts_broken=1))})
     lines.append(tenant.measure(cast(Any, None), [[]], repeat=False))
     lines.append({"bench": "rollouts", "unjudged": 1, **judge.summary([])})
-    commands = {each.name: each.command for each in HEADLINE}
-    return {line["bench"]: Measurement("2027-01-31", commands[line["bench"]], "p", 1, line) for line in lines}
+    by_name = {line["bench"]: line for line in lines}
+    return {
+        benchmark.name: Measurement("9.9.9", "a machine", bench_record.figures_of(benchmark, by_name[benchmark.name]))
+        for benchmark in BENCHMARKS
+    }
 
 
-def cells(markdown: str) -> list[list[str]]:
-    """Return the second and third cell of each row in the body of a table."""
-    rows = [line.removesuffix(" |").split(" | ")[1:3] for line in markdown.splitlines() if line.startswith("| ")]
-    return rows[1:]
+def cells(markdown: str) -> list[str]:
+    """Return the figures of each row in the body of a table."""
+    rows = [line.strip("| ").split(" | ")[1:] for line in markdown.splitlines() if line.startswith("| ")]
+    return [" / ".join(row) for row in rows[1:]]
 
 
-def test_each_row_has_both_figures(recorded: Recorded) -> None:
-    assert cells(bench_tables.page(recorded, "p")) == [
-        ["200.0 s", "600.0 s"],
-        ["2 of 1,500", "1,200 of 9,000"],
-        ["8.0 s", "50.0 s"],
-        ["31.0 s", "70.0 s"],
-        ["41.0 s; 18.0 s", "80.0 s"],
-        ["11.0 s; 0", ""],
-        ["40.0 s", "60.0 s"],
-        ["26.0 s", "25.0 s"],
-        ["61.0 s", "71.0 s"],
-        ["110.0 s", "80.0 s"],
-        ["85.0 MB; 85.0 MB", "Runs neither"],
-        ["0.0%; 0.0%", "Runs neither"],
-        ["25.0 min; no result", ""],
-        ["0; 0; 0; 1", ""],
-        ["0; 0; 4.0 s", ""],
-        ["0; 0; 0; 0; 0; 0", ""],
-        ["0.0; 0; 0; 1", ""],
-    ]
+def test_each_row_has_its_figures(recorded: Recorded) -> None:
+    tables = {each.name: cells(bench_tables.section(each, recorded[each.name])) for each in BENCHMARKS}
+    assert tables == {
+        "upgrade": ["200.0 s / 600.0 s", "2 of 1,500 / 1,200 of 9,000"],
+        "dead-host": ["8.0 s / 50.0 s", "31.0 s / 70.0 s", "18.0 s / 60.0 s", "41.0 s / 80.0 s", "11.0 s", "0"],
+        "blackout": ["26.0 s / 25.0 s", "40.0 s / 60.0 s"],
+        "bootstrap": ["61.0 s / 71.0 s", "110.0 s / 80.0 s"],
+        "idle": ["85.0 MB", "85.0 MB", "0.0%", "0.0%"],
+        "busy": ["25.0 min", "no result", "0", "0", "0", "1"],
+        "tenant": ["0", "0", "4.0 s"],
+        "rollouts": ["0", "0", "0", "0", "0", "0", "0.0", "0", "0", "1"],
+    }
 
 
-def test_the_goals_mark_what_is_missed(recorded: Recorded) -> None:
-    assert cells(bench_tables.goals(recorded)) == [
-        ["0", "**2 of 1,500, missed**"],
-        ["8 s", "8.0 s"],
-        ["16 s", "**31.0 s, missed**"],
-        ["16 s; 10 s", "**41.0 s, missed**; **18.0 s, missed**"],
-        ["20 s; 0", "11.0 s; 0"],
-        ["kubeadm's", "40.0 s"],
-        ["kubeadm's", "**26.0 s, missed**"],
-        ["80 MB; 110 MB", "**85.0 MB, missed**; 85.0 MB"],
-        ["0.3%; 0.3%", "0.0%; 0.0%"],
-        ["None; 75 min", "25.0 min; **no result, missed**"],
-        ["0; 0; 0; 1", "0; 0; 0; 1"],
-        ["0; 0; 30 s", "0; 0; 4.0 s"],
-        ["0; 1; 0; 0; 0; 0", "0; 0; 0; 0; 0; 0"],
-        ["0.1; 0; 0; 0", "0.0; 0; 0; **1, missed**"],
-    ]
+def test_the_pages_get_each_table_with_its_command_version_and_machine(recorded: Recorded) -> None:
+    pages = bench_tables.pages(recorded)
+    origins = re.findall(r"^`(.*)`, with Kubefort 9.9.9, on a machine.$", pages[bench_tables.PAGE], re.MULTILINE)
+    assert origins == [benchmark.command for benchmark in BENCHMARKS]
+    for text in pages.values():
+        assert text.count("| 2 of 1,500 | 1,200 of 9,000 |") == 1
+
+
+def test_the_check_fails_for_an_outdated_page_and_changes_nothing(recorded, monkeypatch) -> None:
+    monkeypatch.setattr(bench_tables, "load", lambda _: recorded)
+    before = bench_tables.PAGE.read_text()
+    with pytest.raises(SystemExit, match="make generate"):
+        bench_tables.main(check=True)
+    assert bench_tables.PAGE.read_text() == before
 
 
 def test_the_measured_results_name_no_goal() -> None:
-    assert re.findall(r"(?i)\b(?:goals?|missed)\b", (REPOSITORY / "docs/measured.md").read_text()) == []
+    assert re.findall(r"(?i)\b(?:goals?|missed)\b", bench_tables.PAGE.read_text()) == []
 
 
-def test_a_repeated_run_says_so(recorded: Recorded) -> None:
-    assert "Repeated" not in bench_tables.page(recorded, "p")
-    recorded["idle"] = replace(recorded["idle"], replaced=1)
-    assert bench_tables.page(recorded, "p").count("Repeated") == 1
-
-
-def test_the_page_warns_unless_every_row_is_from_the_product_that_passed_the_suite(recorded: Recorded) -> None:
-    passed = {each.name: Result("passed", "c", route(each).code, "d", product="p") for each in JOURNEYS}
-    name = JOURNEYS[0].name
-
-    def warns(benchmarks: Recorded, gate: dict[str, Result]) -> bool:
-        return bench_tables.page(benchmarks, bench_tables.released(gate)).startswith("**Not all")
-
-    assert not warns(recorded, passed)
-    assert warns(recorded, {name: passed[name]})
-    for change in ({"result": "failed"}, {"code": "older"}, {"product": "other"}):
-        assert warns(recorded, passed | {name: replace(passed[name], **change)})
-    assert warns(recorded | {"idle": replace(recorded["idle"], product="other")}, passed)
-    del recorded["idle"]
-    assert warns(recorded, passed)
-    assert bench_tables.page(recorded, "p").count(bench_tables.NOT_MEASURED) == 2
-
-
-def test_the_readme_has_fewer_than_850_words_with_and_without_results(recorded: Recorded) -> None:
-    for results in (recorded, {}):
-        assert len(matrix.filled((REPOSITORY / "README.md").read_text(), bench_tables.readme(results)).split()) < 850
+def test_the_readme_has_fewer_than_850_words() -> None:
+    assert len(bench_tables.README.read_text().split()) < 850

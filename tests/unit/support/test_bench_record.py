@@ -1,76 +1,71 @@
-"""The record of the headline benchmarks, with real git and Python processes in a small repository."""
+"""`make bench-release`, with small Python processes in place of the benchmarks."""
 
-from pathlib import Path
+import json
+import sys
 
+import kubefort
 import pytest
 
-from tests.tools import bench_record, record
-from tests.tools.bench_record import Benchmark
+from tests.tools import bench_record, bench_tables, suite
+from tests.tools.bench_tables import Benchmark, Figure, Row
 
-A, B = Benchmark("a-a", {"BENCH_ROUNDS": "3"}), Benchmark("b")
-COUNTS = """
+ROWS = (Row("Rounds", Figure("rounds")),)
+PRINTS = """
 import json, os
-print("x", end="", file=open("runs", "a"), flush=True)
-print(json.dumps({"bench": "a", "run": os.path.getsize("runs"), "rounds": os.environ.get("BENCH_ROUNDS")}))
+print(json.dumps({"bench": "a", "rounds": int(os.environ.get("BENCH_ROUNDS", 1)), "detail": [1, 2]}))
 print("a late warning")
 """
-
-
-def write(top: Path, name: str, text: str) -> None:
-    (top / name).parent.mkdir(parents=True, exist_ok=True)
-    (top / name).write_text(text)
+EARLIER = {"version": "0.0.1", "machine": "another machine", "figures": {"rounds": 7}}
 
 
 @pytest.fixture
-def top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def measure(tmp_path, monkeypatch):
+    """Return a function that gives the benchmark `a-a` its code, runs some, and returns the exit code and results."""
     monkeypatch.delenv("BENCH_ROUNDS", raising=False)
-    record.git(tmp_path, "init")
-    for name, text in (("__init__", ""), ("bench/a_a", COUNTS), ("bench/b", COUNTS)):
-        write(tmp_path, f"tests/{name}.py", text)
-    return tmp_path
+    monkeypatch.setattr(suite, "REPOSITORY", tmp_path)
+    results = tmp_path / "results.json"
+    results.write_text(json.dumps({"a-a": EARLIER, "b": EARLIER}))
+    (tmp_path / "tests/bench").mkdir(parents=True)
+    (tmp_path / "tests/__init__.py").touch()
+    (tmp_path / "tests/bench/b.py").write_text(PRINTS)
+
+    def run(code, *benchmarks):
+        (tmp_path / "tests/bench/a_a.py").write_text(code)
+        return bench_record.run(benchmarks, results, tmp_path / "build"), bench_tables.load(results)
+
+    return run
 
 
-def runs(top: Path) -> dict[str, int]:
-    return {name: each.line["run"] for name, each in bench_record.load(top).items()}
+def rounds(results):
+    return {name: measurement.figures["rounds"] for name, measurement in results.items()}
 
 
-def test_a_benchmark_runs_once_for_each_product_with_its_own_settings(top: Path) -> None:
-    assert bench_record.run(top, [A]) == bench_record.run(top, [A, B]) == 0
-    assert runs(top) == {"a-a": 1, "b": 2}
-    a, b = bench_record.load(top).values()
-    assert (a.command, a.line["rounds"], b.line["rounds"]) == ("BENCH_ROUNDS=3 make bench-a-a", "3", None)
-    bench_record.run(top, [B], again=True)
-    write(top, "agent/a.py", "")
-    bench_record.run(top, [A])
-    assert runs(top) == {"a-a": 4, "b": 3}
-    assert [each.product for each in bench_record.load(top).values()] == [record.digest(top), b.product]
+def test_a_run_replaces_only_its_own_figures_and_keeps_no_details(measure):
+    code, results = measure(PRINTS, Benchmark("a-a", ROWS, {"BENCH_ROUNDS": "3"}))
+    assert code == 0
+    assert results == {
+        "a-a": bench_tables.Measurement(kubefort.__version__, bench_record.machine(), {"rounds": 3}),
+        "b": bench_tables.Measurement(**EARLIER),
+    }
 
 
-@pytest.mark.parametrize("code", ["", f"{COUNTS}raise SystemExit(1)"], ids=["no JSON", "exit code"])
-def test_a_failure_is_not_recorded_and_the_run_goes_on(top: Path, code: str) -> None:
-    write(top, "tests/bench/a_a.py", code)
-    assert bench_record.run(top, [A, B]) == 1
-    assert [*runs(top)] == ["b"]
+@pytest.mark.parametrize("source", ["", f"{PRINTS}raise SystemExit(1)"], ids=["no JSON", "exit code"])
+def test_a_failure_is_not_saved_and_the_next_benchmark_runs_without_its_settings(measure, source):
+    code, results = measure(source, Benchmark("a-a", ROWS, {"BENCH_ROUNDS": "3"}), Benchmark("b", ROWS))
+    assert (code, rounds(results)) == (1, {"a-a": 7, "b": 1})
 
 
-@pytest.mark.parametrize(("code", "recorded"), [(COUNTS, ["b"]), ("", [])], ids=["missed goal", "crash"])
-def test_a_missed_goal_is_recorded_and_fails_the_run(top: Path, code: str, recorded: list[str]) -> None:
-    write(top, "tests/bench/b.py", f"{code}raise SystemExit(1)")
-    assert bench_record.run(top, [Benchmark("b", fails_on_missed_goal=True)]) == 1
-    assert list(runs(top)) == recorded
+@pytest.mark.parametrize(("source", "saved"), [(PRINTS, 1), ("", 7)], ids=["bad figure", "crash"])
+def test_a_bad_figure_is_saved_and_fails_the_run(measure, source, saved):
+    code, results = measure(f"{source}raise SystemExit(1)", Benchmark("a-a", ROWS, exits_on_bad_figure=True))
+    assert (code, rounds(results)["a-a"]) == (1, saved)
 
 
-def test_a_result_counts_those_that_it_has_replaced_for_the_same_product(top: Path) -> None:
-    for replaced in range(3):
-        bench_record.run(top, [B], again=True)
-        assert bench_record.load(top)["b"].replaced == replaced
-    write(top, "agent/a.py", "")
-    bench_record.run(top, [B])
-    assert bench_record.load(top)["b"].replaced == 0
-
-
-def test_nothing_is_recorded_if_the_product_changes_meanwhile(top: Path) -> None:
-    write(top, "tests/bench/b.py", f"{COUNTS}os.mkdir('agent'); open('agent/a.py', 'w')")
+@pytest.mark.parametrize("variable", ["HOSTS", "BENCH_ROUNDS"])
+def test_a_variable_that_changes_a_benchmark_is_refused(monkeypatch, capsys, variable):
+    monkeypatch.setenv(variable, "1")
+    monkeypatch.setattr(sys, "argv", ["bench_record"])
+    monkeypatch.setattr(bench_record, "run", lambda *_: pytest.fail("the benchmarks have started"))
     with pytest.raises(SystemExit):
-        bench_record.run(top, [B])
-    assert runs(top) == {}
+        bench_record.main()
+    assert variable in capsys.readouterr().err

@@ -1,8 +1,8 @@
-"""`make gate SOURCE=official`: its requirements, its versions and its record. Local servers stand in for the sites."""
+"""`make gate SOURCE=official`: its requirements, its versions and its report. Local servers stand in for the sites."""
 
 import os
+import re
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Iterator
@@ -13,16 +13,15 @@ import pytest
 import yaml
 from kfctl.cli.source_options import Sources
 from kubefort.model import versions
-from msgspec.structs import replace
 
 from tests.gate import __main__ as command
-from tests.gate import requirements, runner
+from tests.gate import requirements
 from tests.gate.journeys import JOURNEYS, OFFICIAL_JOURNEYS
 from tests.lab import bundle
 from tests.lab.shell import run, run_coded
 from tests.support.paths import REPOSITORY
 from tests.support.servers.registry import Reply, serving
-from tests.tools import matrix, record
+from tests.tools import suite
 
 
 @pytest.fixture(autouse=True)
@@ -105,74 +104,80 @@ def test_only_the_addons_need_the_kernel_modules(
 
 
 @pytest.fixture
-def top(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Provide an empty repository, in which each journey passes at once and notes the versions that it would use."""
-    probe = "from tests.lab.artifacts import *; print(PREVIOUS_MINOR, CURRENT)"
-    seen: dict[str, list[str]] = {}
-
-    def execute(top: Path, arguments: object, log: Path, minutes: float) -> tuple[str, dict[str, list[str]]]:
-        log.write_text("")
-        if (bundles := os.environ.get(bundle.OFFICIAL_VARIABLE, "")) not in seen:
-            seen[bundles] = run(sys.executable, "-c", probe, cwd=REPOSITORY).split()
-        return "", {"kubelet": seen[bundles], "bundles": [bundles]}
-
-    (tmp_path / "tests/gate").mkdir(parents=True)
-    (tmp_path / command.TESTS).symlink_to(REPOSITORY / command.TESTS)
-    subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
-    record.git(tmp_path, "-c", "user.name=a", "-c", "user.email=a@example.com", "commit", "--allow-empty", "-m", "a")
-    monkeypatch.setattr(command, "REPOSITORY", tmp_path)
-    monkeypatch.setattr(record, "execute", execute)
-    monkeypatch.setattr(record, "interruptible", lambda work: work())
-    return tmp_path
+def build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Replace the journeys with processes that print their arguments, and return the reports' parent."""
+    monkeypatch.setattr(suite, "PYTEST", ("-c", "import sys; print(*sys.argv[1:], sep='\\n')"))
+    monkeypatch.setattr(command, "BUILD", tmp_path / "build")
+    return tmp_path / "build"
 
 
 def gate(monkeypatch: pytest.MonkeyPatch, *arguments: str) -> int:
-    for name in command.SETTINGS:
-        os.environ.pop(name, None)
     monkeypatch.setattr(sys, "argv", ["gate", *arguments])
     return command.main()
 
 
-def test_each_gate_has_its_own_versions_bundles_and_record(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (stale := top / "cache/bundles-official/another-product").mkdir(parents=True)
-    assert gate(monkeypatch) == 0
-    ordinary = record.load(top / runner.RECORD)
-    assert {*ordinary} == {each.name for each in JOURNEYS}
-    assert ordinary["quickstart"].ran == {"kubelet": ["v1.33.4", "v1.34.3"], "bundles": [""]}
-    assert not (top / runner.OFFICIAL_RECORD).exists()
+def passed(directory: Path) -> list[str]:
+    return re.findall(r"^  (\S+) +passed", (directory / suite.REPORT).read_text(), re.MULTILINE)
 
+
+def verdict(directory: Path) -> str:
+    return (directory / suite.REPORT).read_text().splitlines()[-1]
+
+
+def versions_of_a_journey() -> list[str]:
+    """Return the two versions that the lab of a child process would upgrade between."""
+    probe = "from tests.lab.artifacts import *; print(PREVIOUS_MINOR, CURRENT)"
+    return run(sys.executable, "-c", probe, cwd=REPOSITORY).split()
+
+
+def test_the_release_suite_runs_each_journey_with_the_labs_versions(build, monkeypatch):
+    assert gate(monkeypatch) == 0
+    assert passed(build / "gate") == [journey.name for journey in JOURNEYS]
+    assert verdict(build / "gate") == "The release suite has passed."
+    assert versions_of_a_journey() == ["v1.33.4", "v1.34.3"]
+    assert bundle.OFFICIAL_VARIABLE not in os.environ
+
+
+def test_the_official_suite_has_its_own_journeys_versions_bundles_and_report(build, monkeypatch, tmp_path):
+    stale = tmp_path / "cache/bundles-official/v1.36.0"
+    stale.mkdir(parents=True)
     assert gate(monkeypatch, "--source=official") == 0
-    official = record.load(top / runner.OFFICIAL_RECORD)
-    assert {*official} == {*ordinary, "add-ons", "policies"}
-    assert record.load(top / runner.RECORD) == ordinary
-    old, new = map(versions.parse, official["quickstart"].ran["kubelet"])
+    assert passed(build / "gate-official") == [*(journey.name for journey in JOURNEYS), "add-ons", "policies"]
+    assert not (build / "gate").exists()
+    old, new = map(versions.parse, versions_of_a_journey())
     assert (str(new), old.minor) == (versions.pinned(versions.DEFAULT), new.minor - 1)
-    assert official["quickstart"].ran["bundles"] == [str(stale.with_name(record.digest(top)))]
+    assert os.environ[bundle.OFFICIAL_VARIABLE] == str(stale.parent)
     assert not stale.exists()
 
 
-@pytest.mark.usefixtures("top")
-def test_the_ordinary_gate_has_no_journey_of_addons(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("argument", "name"), [("--core", "quickstart"), ("adoption", "adoption")])
+def test_one_journey_runs_its_scenarios_in_order_and_is_not_the_release_suite(build, monkeypatch, argument, name):
+    assert gate(monkeypatch, argument) == 0
+    assert passed(build / "gate") == [name]
+    assert verdict(build / "gate") == "A part of the release suite has passed."
+    (journey,) = (journey for journey in JOURNEYS if journey.name == name)
+    tests = [f"{command.TESTS}::test_scenario[{name}/{scenario.__name__}]" for scenario in journey.scenarios]
+    assert (build / f"gate/{name}.log").read_text().split() == ["-x", *tests]
+
+
+def test_a_failed_journey_fails_the_release_suite(build, monkeypatch):
+    monkeypatch.setattr(suite, "PYTEST", ("-c", "import sys; sys.exit('[adoption/' in sys.argv[-1])"))
+    assert gate(monkeypatch, "adoption", "one-host") == 1
+    assert passed(build / "gate") == ["one-host"]
+
+
+def test_the_ordinary_suite_has_no_journey_of_addons(build, monkeypatch):
     with pytest.raises(SystemExit):
         gate(monkeypatch, "add-ons")
+    assert not build.exists()
 
 
-def test_the_matrix_says_never_run_until_a_result_exists() -> None:
-    passed = {
-        each.name: record.Result("passed", "c", command.route(each).code, "d", ran={"kubelet": ["1.99.0"]}, product="p")
-        for each in OFFICIAL_JOURNEYS
-    }
-    ordinary = {name: replace(each, ran={}) for name, each in passed.items()}
-
-    def said(official: dict[str, record.Result]) -> list[str]:
-        text = matrix.render(ordinary, {}, official)
-        return [each for each in ("never run", "not complete", "another build", "1.99.0") if each in text]
-
-    assert said({}) == ["never run"]
-    assert said({"add-ons": replace(passed["add-ons"], result="failed")}) == ["not complete"]
-    assert said(passed | {"add-ons": replace(passed["add-ons"], code="older")}) == ["not complete", "1.99.0"]
-    assert said({name: replace(each, product="q") for name, each in passed.items()}) == ["another build", "1.99.0"]
-    assert said(passed) == ["1.99.0"]
+@pytest.mark.parametrize("variable", command.SETTINGS)
+def test_a_variable_that_changes_the_journeys_is_refused(build, monkeypatch, variable):
+    os.environ[variable] = "1"
+    with pytest.raises(SystemExit):
+        gate(monkeypatch)
+    assert not build.exists()
 
 
 def test_the_weekly_workflow_runs_every_journey() -> None:
