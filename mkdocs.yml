@@ -145,4 +145,3 @@ nav:
       - testing.md
       - releasing.md
       - measured.md
-      - measured-method.md
