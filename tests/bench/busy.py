@@ -43,11 +43,11 @@ from kubefort_coordinator.core.clients.kubernetes import http
 from tests.bench.busy_api import Key, key_of
 from tests.bench.busy_cluster import NODE_MIB, NODE_MILLICORES, START_S, STOP_S, TENANT, TYPO, BusyCluster
 from tests.explore import simulation as explorer
+from tests.explore.bundles import bundle
 from tests.explore.etcd import Raft
 from tests.explore.host import KUBELET, Agent, Host, Process
-from tests.explore.kubernetes import Object
 from tests.explore.promises import Violation
-from tests.support.coordinator.fakes import bundle
+from tests.explore.rest import Object
 
 OLD, NEW, ETCD_VERSION = "v1.35.6", "v1.36.2", "3.6.13"
 CONTROL_PLANES, PODS_PER_WORKER, FULL = 3, 20, 0.7
@@ -228,7 +228,7 @@ class BusySimulation(explorer.Simulation):
         machine = Host("coordinator", explorer.ADDRESS)
         explorer.set_up(directory, machine)
         super().__init__(
-            directory, explorer.State(explorer._next_noon(), apart=machine), dict.fromkeys((OLD, NEW), ETCD_VERSION)
+            directory, explorer.State(explorer.next_noon(), apart=machine), dict.fromkeys((OLD, NEW), ETCD_VERSION)
         )
         self.cluster = BusyCluster(self.loop, seed)
         self.requests, self.loop.exact = 0, True
@@ -327,7 +327,7 @@ class BusySimulation(explorer.Simulation):
 @contextlib.contextmanager
 def simulated(hosts: int, seed: int) -> Iterator[BusySimulation]:
     """Yield a cluster without workloads."""
-    with tempfile.TemporaryDirectory(dir=explorer._IN_MEMORY) as name:
+    with tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY) as name:
         simulation = BusySimulation(Path(name), seed)
         with simulation:
             simulation.bootstrap(hosts)

@@ -1,28 +1,21 @@
 """The API server of `make bench-busy`: the explorer's, with indexes, paging, tables and cached JSON for 10,000 pods."""
 
-import functools
 import itertools
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec
 
+from tests.explore import rest
 from tests.explore.etcd import Data
-from tests.explore.kubernetes import _DISCOVERED, Api, Object, _parse, _status, is_ready, merged
+from tests.explore.kubernetes import Api
+from tests.explore.rest import Object, merged
 
 Key = tuple[str, str]
 """A namespace and a name."""
 KEPT_LISTS = 16
 """A `continue` token expires after this many later lists that had several pages."""
-_KINDS = {
-    **_DISCOVERED,
-    ("apps/v1", "ControllerRevision"): ("controllerrevisions", True),
-    ("batch/v1", "Job"): ("jobs", True),
-    ("v1", "ReplicationController"): ("replicationcontrollers", True),
-    ("v1", "ResourceQuota"): ("resourcequotas", True),
-}
-_LABEL_TERM = re.compile(r"\s*(!?)([\w./-]+)\s*(?:(==?|!=)\s*([\w.-]*)|\s(in|notin)\s*\(([^)]*)\))?\s*(?:,|$)")
 
 
 def key_of(found: Object) -> Key:
@@ -86,21 +79,21 @@ class IndexedApi(Api):
 
     def answer(self, method: str, target: str, body: bytes = b"", accept: str = "") -> tuple[int, bytes]:
         """Answer one request with its status code and body."""
-        path, namespace, resource, name, _, query = _parse(target)
+        path, namespace, resource, name, _, query = rest.parse(target)
         if not resource:
-            code, document = _discover(path)
+            code, document = rest.discover(path)
         elif method != "GET":
             code, document = self._write(method, target, body)
         elif name:
             code, document = self.serve(method, target, body)
         elif "as=Table" in accept:
-            code, document = 200, _table(resource, self._select(resource, namespace, query))
+            code, document = 200, rest.table(resource, self._select(resource, namespace, query))
         else:
             return self._page(resource, namespace, query)
         return code, msgspec.json.encode(document)
 
     def _write(self, method: str, target: str, body: bytes) -> tuple[int, Object]:
-        _, namespace, resource, name, part, query = _parse(target)
+        _, namespace, resource, name, part, query = rest.parse(target)
         sent: Object = msgspec.json.decode(body) if body else {}
         dry_run = "dryRun" in query or "dryRun" in sent.get("deleteOptions", sent)
         old = self.get(resource, name or sent.get("metadata", {}).get("name", ""), namespace)
@@ -109,7 +102,7 @@ class IndexedApi(Api):
             return self.remove_pod(old, "evict" if part else "force" if is_forced else "delete", dry_run=dry_run)
         if not dry_run or part:
             return self.serve(method, target, body)
-        return _status(409, "AlreadyExists") if old and method == "POST" else (201, merged(old, sent))
+        return rest.status(409, "AlreadyExists") if old and method == "POST" else (201, merged(old, sent))
 
     def _select(self, resource: str, namespace: str, query: Mapping[str, str]) -> list[Object]:
         fields = query.get("fieldSelector", "")
@@ -117,7 +110,7 @@ class IndexedApi(Api):
             found = [each for each in self.indexed(resource, "node", node[1]) if namespace in ("", key_of(each)[0])]
         else:
             found = self.indexed(resource, "namespace", namespace) if namespace else self.all(resource)
-        for condition in _conditions(query.get("labelSelector", ""), "" if node and node[0] == fields else fields):
+        for condition in rest.selectors(query.get("labelSelector", ""), "" if node and node[0] == fields else fields):
             found = [*filter(condition, found)]
         return found
 
@@ -126,7 +119,7 @@ class IndexedApi(Api):
         if token := query.get("continue"):
             id, start = map(int, token.split("-"))
             if id not in self._lists:
-                return 410, msgspec.json.encode(_status(410, "Expired")[1])
+                return 410, msgspec.json.encode(rest.status(410, "Expired")[1])
             revision, items = self._lists[id]
         else:
             id, start, revision = next(self._list_ids), 0, self.data.revision
@@ -154,56 +147,3 @@ def _indexes_of(resource: str, found: Object) -> Iterator[tuple[str, str, str]]:
         yield resource, "owner", owner["uid"]
     if resource == "pods":
         yield resource, "node", found["spec"].get("nodeName", "")
-
-
-@functools.lru_cache(maxsize=4096)
-def _conditions(labels: str, fields: str) -> list[Callable[[Object], bool]]:
-    """Return a test for each term of a label selector and of a field selector."""
-    found: list[Callable[[Object], bool]] = []
-    for absent, name, operator, value, set_operator, values in _LABEL_TERM.findall(labels):
-        allowed = {value} if operator else {each.strip() for each in values.split(",")} if set_operator else None
-        is_negated = bool(absent) or operator == "!=" or set_operator == "notin"
-        found.append(functools.partial(_has_label, name, allowed, is_negated))
-    for path, operator, value in re.findall(r"([\w.]+)(==?|!=)([^,]*)", fields):
-        found.append(functools.partial(_has_field, path.split("."), value, operator == "!="))
-    return found
-
-
-def _has_label(name: str, allowed: set[str] | None, is_negated: bool, found: Object) -> bool:
-    labels = found["metadata"].get("labels", {})
-    return (name in labels if allowed is None else labels.get(name) in allowed) != is_negated
-
-
-def _has_field(path: list[str], value: str, is_negated: bool, found: Object) -> bool:
-    for name in path:
-        found = found.get(name, {})
-    return (str(found or "") == value) != is_negated
-
-
-def _table(resource: str, found: Iterable[Object]) -> Object:
-    """Return the columns of `kubectl get nodes` or `kubectl get pods` that Kubefort reads."""
-
-    def cells(each: Object) -> list[str]:
-        if resource == "nodes":
-            return [key_of(each)[1], "", "Ready" + ",SchedulingDisabled" * bool(each["spec"].get("unschedulable"))]
-        phase = "Terminating" if "deletionTimestamp" in each["metadata"] else each["status"]["phase"]
-        return [key_of(each)[1], f"{is_ready(each):d}/1", phase]
-
-    columns = [{"name": name} for name in ("Name", "Ready", "Status")]
-    return {"columnDefinitions": columns, "rows": [{"cells": cells(each)} for each in found]}
-
-
-def _discover(path: str) -> tuple[int, Object]:
-    if path == "/apis":
-        versions = [{"groupVersion": each} for each in sorted({version for version, _ in _KINDS} - {"v1"})]
-        groups = [
-            {"name": each["groupVersion"].partition("/")[0], "versions": [each], "preferredVersion": each}
-            for each in versions
-        ]
-        return 200, {"groups": groups}
-    resources = [
-        {"name": plural, "kind": kind, "namespaced": namespaced}
-        for (version, kind), (plural, namespaced) in _KINDS.items()
-        if path in (f"/api/{version}", f"/apis/{version}")
-    ]
-    return (200, {"resources": resources}) if resources else _status(404, "NotFound")

@@ -16,7 +16,8 @@ from collections.abc import Callable, Iterable, Iterator
 import msgspec
 
 from tests.bench.busy_api import IndexedApi, Key, controller_of, key_of
-from tests.explore.kubernetes import Object, _status, merged
+from tests.explore import rest
+from tests.explore.rest import Object, merged
 
 START_S, STOP_S = 15.0, 30.0
 RUN_S = 20.0
@@ -124,7 +125,7 @@ class BusyCluster(IndexedApi):
         if how == "evict" and budget and not self._may_evict(pod, budget["status"]):
             needs, has = budget["status"]["desiredHealthy"], budget["status"]["currentHealthy"]
             why = f"The disruption budget {key_of(budget)[1]} needs {needs} healthy pods and has {has} currently"
-            code, refusal = _status(429, "TooManyRequests")
+            code, refusal = rest.status(429, "TooManyRequests")
             return code, refusal | {"details": {"causes": [{"reason": "DisruptionBudget", "message": why}]}}
         if not dry_run:
             self.evictions += namespace.startswith(TENANT) and _is_live(pod)

@@ -10,7 +10,7 @@ from kubefort.model.operations.operation import OperationState
 from tests.bench import busy
 from tests.bench.busy_api import Key, key_of
 from tests.bench.busy_cluster import TYPO, BusyCluster
-from tests.explore.kubernetes import Object
+from tests.explore.rest import Object
 
 HOUR_S = 3600.0
 _KINDS = ("upgrade", "reboot", "restart", "drain", "reset")

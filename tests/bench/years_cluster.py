@@ -32,9 +32,9 @@ from kubefort_coordinator.features.backups.snapshot_contents import SnapshotCont
 
 from tests.explore import rpc
 from tests.explore import simulation as explorer
+from tests.explore.bundles import bundle
 from tests.explore.etcd import minor
 from tests.explore.host import Agent, Host
-from tests.support.coordinator.fakes import bundle
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S
@@ -81,8 +81,8 @@ class AgingHost(Host):
 class RenewingAgent(Agent):
     """An agent that has the coordinator renew its certificates, at the times at which the real agent does."""
 
-    _host: AgingHost
-    _simulation: AgingSimulation
+    host: AgingHost
+    simulation: AgingSimulation
 
     async def _connect(self) -> None:
         renewals = self._task(self._renew_forever())
@@ -94,21 +94,21 @@ class RenewingAgent(Agent):
     async def _renew_forever(self) -> None:
         while True:
             await asyncio.sleep(IdentityWatcher.interval_s)
-            spec = self._host.applied
-            is_due = self._loop.now >= self._host.renew_at
+            spec = self.host.applied
+            is_due = self._loop.now >= self.host.renew_at
             if is_due and self.follows is not None and spec is not None and spec.reaches("node"):
                 with contextlib.suppress(grpc.aio.AioRpcError):  # a certificate that expires is noticed
                     await self._renew(spec)
 
     async def _renew(self, spec: NodeSpec) -> None:
         """Request each certificate that is missing or due, and report them all."""
-        host = self._host
+        host = self.host
         now = self._loop.now
-        stub = FleetServiceStub(self._simulation.channel(host.certificate, [host.coordinator]))
+        stub = FleetServiceStub(self.simulation.channel(host.certificate, [host.coordinator]))
         csr = identity.new_csr(host.key, host.name)
         if now >= _identity_due_at(host.certificate):
             host.certificate = (await stub.RenewIdentity(wire.RenewIdentityRequest(csr=csr))).certificate
-            self._simulation.renewals += 1
+            self.simulation.renewals += 1
 
         due_times = [_identity_due_at(host.certificate)]
         for wanted in certificates(spec.cluster, spec.node, spec.peers):
@@ -117,14 +117,14 @@ class RenewingAgent(Agent):
                 answer = await stub.SignCertificate(wire.SignCertificateRequest(name=wanted.name, csr=csr))
                 host.issued[wanted.name] = answer.certificate
                 if current is not None:
-                    self._simulation.renewals += 1
+                    self.simulation.renewals += 1
             due_times.append(_due_at(wanted, host.issued[wanted.name]))
         host.renew_at = min(due_times)
         self._renew_certificates(spec)
         self.report()
 
     def _renew_certificates(self, spec: NodeSpec) -> None:
-        self._host.certificates = tuple(_state(name, pem) for name, pem in self._host.issued.items())
+        self.host.certificates = tuple(_state(name, pem) for name, pem in self.host.issued.items())
 
     async def _apply(self, spec: NodeSpec) -> None:
         """Also delete the copies of snapshots that have left the spec, so that no restore can rely on them."""
@@ -166,7 +166,7 @@ class AgingSimulation(explorer.Simulation):
     agent_class = RenewingAgent
 
     def __init__(self, directory: Path, *, apart: bool) -> None:
-        state = explorer.State(explorer._next_noon())
+        state = explorer.State(explorer.next_noon())
         if apart:
             first = state.apart = Host("coordinator", explorer.ADDRESS)
         else:
@@ -190,7 +190,6 @@ class AgingSimulation(explorer.Simulation):
         for name in _MODULES_THAT_READ_THE_DATE:
             yield patch(f"{name}.datetime", module)
         yield patch("kubefort_coordinator.features.backups.snapshot_contents.read", self._snapshot_contents)
-        yield patch("kubefort_coordinator.core.state.audit._to_journal", bool)  # this machine's log gets no entries
         yield patch("tests.explore.promises.SNAPSHOT_S", SNAPSHOT_HOURS * HOUR_S + QUIET_STEP_S + HOUR_S)
         yield patch("tests.explore.loop.MAX_STEP_S", QUIET_STEP_S)
 
@@ -263,7 +262,7 @@ class AgingSimulation(explorer.Simulation):
 @contextlib.contextmanager
 def simulated(*, apart: bool) -> Iterator[AgingSimulation]:
     """Yield a new cluster with HOSTS and an application."""
-    with tempfile.TemporaryDirectory(dir=explorer._IN_MEMORY) as name:
+    with tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY) as name:
         simulation = AgingSimulation(Path(name), apart=apart)
         with simulation:
             simulation.bootstrap()

@@ -2,7 +2,7 @@
 
 import hashlib
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -46,6 +46,8 @@ class Member:
         is_cut: Its side of a partition.
         stale: Its data when it last had a leader, unless it has one now.
         data_version: The minor of the cluster version when it last stopped.
+        size, size_in_use: The bytes of its database file, and those that a defragmentation leaves.
+        errors: What its status reports, apart from alarms and a missing leader.
     """
 
     raft: Raft
@@ -58,6 +60,9 @@ class Member:
     is_cut: bool = False
     stale: Data | None = None
     data_version: int = 0
+    size: int = 1 << 20
+    size_in_use: int = 1 << 20
+    errors: tuple[str, ...] = ()
 
     @property
     def serves(self) -> bool:
@@ -90,8 +95,14 @@ class Member:
 
     def answer(self, method: str, request: Any) -> Any:
         name = method.rpartition("/")[2]
+        if self.raft.intercept and (answer := self.raft.intercept(self, name, request)) is not None:
+            return answer
         if name == "Status":
             return self._status()
+        if name == "Defragment":
+            self.raft.log.append(f"defragment {self.name}")
+            self.size = self.size_in_use
+            return wire.DefragmentResponse()
         if self.learner:
             raise failure("etcdserver: rpc not supported for learner")
         if name == "Range" and request.serializable:
@@ -102,6 +113,9 @@ class Member:
 
     async def stream(self, method: str, client: Client, request: Any) -> AsyncIterator[Any]:
         """Yield a snapshot, which only names its data."""
+        if self.raft.intercept and (answer := self.raft.intercept(self, "Snapshot", request)) is not None:
+            yield answer
+            return
         content = f"etcd {len(self.raft.snapshots)}".encode().ljust(512)
         content += hashlib.sha256(content).digest()
         self.raft.snapshots[hashlib.sha256(content).hexdigest()] = self.raft.data.copy()
@@ -109,16 +123,17 @@ class Member:
 
     def _status(self) -> Any:
         revision, leader = (self.stale or self.raft.data).revision, self.raft.leader * self.has_leader
+        alarms = [f"memberID:{id} alarm:{kind} " for id, kind in self.raft.alarms]
         return wire.StatusResponse(
             header=wire.ResponseHeader(member_id=self.id, revision=revision),
             version=self.version,
-            dbSize=1 << 20,
-            dbSizeInUse=1 << 20,
+            dbSize=self.size,
+            dbSizeInUse=self.size_in_use,
             leader=leader,
             raftIndex=revision,
             raftAppliedIndex=revision,
             isLearner=self.learner,
-            errors=() if leader else ("etcdserver: no leader",),
+            errors=(*self.errors, *alarms) if leader else ("etcdserver: no leader", *alarms),
         )
 
 
@@ -132,6 +147,9 @@ class Raft:
         key_writes: How many of the revisions are not Kubernetes'.
         is_cut: The leader's side of a partition.
         renewed: When each lease was last renewed. An election renews them all.
+        alarms: Each has the ID of a member, and "NOSPACE" or "CORRUPT".
+        log: What clients have done to the members, such as "promote cp2".
+        intercept: Gets the member, the RPC's name and the request first. It may respond, or raise `rpc.failure`.
     """
 
     snapshots: dict[str, Data]
@@ -143,6 +161,9 @@ class Raft:
     key_writes: int = 0
     is_cut: bool = False
     renewed: dict[int, float] = field(default_factory=dict)
+    alarms: list[tuple[int, str]] = field(default_factory=list)
+    log: list[str] = field(default_factory=list)
+    intercept: Callable[[Member, str, Any], Any] | None = None
 
     @property
     def voters(self) -> list[Member]:
@@ -182,6 +203,7 @@ class Raft:
             raise failure("etcdserver: too many learner members in cluster", _REFUSED)
         if not all(each.has_leader for each in self.voters):
             raise failure("etcdserver: unhealthy cluster")
+        self.log.append(f"add {request.peerURLs[0]}")
         return wire.MemberAddResponse(member=_encoded(self.add(request.peerURLs[0], learner=request.isLearner)))
 
     def MemberPromote(self, request: Any) -> Any:
@@ -189,6 +211,7 @@ class Raft:
         if not member.learner or not member.has_leader:
             raise failure("etcdserver: can only promote a learner member which is in sync with leader", _REFUSED)
         member.learner = False
+        self.log.append(f"promote {member.name}")
         return wire.MemberPromoteResponse()
 
     def MemberRemove(self, request: Any) -> Any:
@@ -197,17 +220,35 @@ class Raft:
         if 2 * sum(each.has_leader for each in rest) <= len(rest):
             raise failure("etcdserver: unhealthy cluster")
         self.members.remove(member)
+        self.log.append(f"remove {member.name or member.peer_url}")
         member.stop()
         self.elect()
         return wire.MemberRemoveResponse()
 
     def MoveLeader(self, request: Any) -> Any:
         self.leader = request.targetID
+        self.log.append(f"{self._member(self.leader).name} leads")
         self.elect()
         return wire.MoveLeaderResponse()
 
+    def MemberUpdate(self, request: Any) -> Any:
+        member, (url,) = self._member(request.ID), request.peerURLs
+        if any(other.peer_url == url for other in self.members if other is not member):
+            raise failure("etcdserver: Peer URLs already exists", _REFUSED)
+        member.peer_url = url
+        self.log.append(f"{member.name} moves to {url}")
+        return wire.MemberUpdateResponse()
+
     def Alarm(self, request: Any) -> Any:
-        return wire.AlarmResponse()
+        if request.action == wire.AlarmRequest.DEACTIVATE:
+            disarmed = request.memberID, wire.AlarmType.Name(request.alarm)
+            self.alarms = [alarm for alarm in self.alarms if alarm != disarmed]
+            self.log.append(f"disarm {disarmed[1]}")
+        return wire.AlarmResponse(alarms=[wire.AlarmMember(memberID=id, alarm=kind) for id, kind in self.alarms])
+
+    def Compact(self, request: Any) -> Any:
+        self.log.append("compact")
+        return wire.CompactionResponse()
 
     def Range(self, request: Any) -> Any:
         self._expire_leases()
@@ -256,9 +297,12 @@ class Raft:
 
 
 def _range(data: Data, request: Any) -> Any:
-    found = data.keys.get(request.key)
-    entries = [wire.KeyValue(key=request.key, value=found[0], mod_revision=found[1])] if found else []
-    return wire.RangeResponse(header=wire.ResponseHeader(revision=data.revision), kvs=entries, count=len(entries))
+    end = request.range_end or request.key + b"\0"
+    keys = sorted(key for key in data.keys if request.key <= key < end)
+    sent = [] if request.count_only else keys[: request.limit or None]
+    entries = [wire.KeyValue(key=key, value=data.keys[key][0], mod_revision=data.keys[key][1]) for key in sent]
+    header = wire.ResponseHeader(revision=data.revision)
+    return wire.RangeResponse(header=header, kvs=entries, count=len(keys), more=0 < len(sent) < len(keys))
 
 
 def _encoded(member: Member) -> Any:

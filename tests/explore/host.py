@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -12,12 +12,11 @@ import msgspec
 from kubefort import __version__
 from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
 from kubefort.model import document
-from kubefort.model.hosts import connectivity, reasons
+from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.hosts.status import CertificateState, Condition, Facts, NodeStatus, Pending
+from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, NodeStatus, Pending
 from kubefort.model.network.routes import RouteTable, decode_update, updated
 from kubefort.model.network.vip import HealthStatus
-from kubefort.model.reports.health import HostHealth
 from kubefort.pki.ca import key_id
 from kubefort.system import paths
 from kubefort.v1 import fleet_pb2 as wire
@@ -27,6 +26,7 @@ from msgspec.structs import replace
 
 from tests.explore.etcd import Member, Raft
 from tests.explore.kubernetes import Kubelet
+from tests.explore.orders import ANSWERS, Answer
 from tests.explore.process import HostProcess, apply_replica, download
 from tests.support.vip.status import serving
 
@@ -77,6 +77,16 @@ class Host:
         reboot_required: Why it needs a reboot. The next boot clears this.
         has_bad_unit: It has booted with BAD_UNIT.
         starts: Component → how often it has started.
+        specs, orders: The specs that the agent has received, and its other messages, each with the name of its kind.
+
+    A test may set these:
+        version, protocol: What the agent says of itself. "" is the version of this build.
+        other_facts: The fields of its Facts that differ from the usual ones.
+        edit_status: Gets the newest spec and each status, and returns the status to report.
+        on_apply: Gets each spec, before the host applies it.
+        is_stuck: The agent reports, but applies no spec. If it `is_mute`, it applies specs, but reports nothing.
+        preflight: The preflight checks that fail.
+        answers: The name of a kind of order → what the agent does instead of the function in `orders.ANSWERS`.
     """
 
     name: str
@@ -105,6 +115,17 @@ class Host:
     reboot_required: tuple[str, ...] = ()
     has_bad_unit: bool = False
     starts: dict[str, int] = field(default_factory=dict)
+    specs: list[NodeSpec] = field(default_factory=list)
+    orders: list[tuple[str, Any]] = field(default_factory=list)
+    version: str = ""
+    protocol: int = 1
+    other_facts: dict[str, Any] = field(default_factory=dict)
+    edit_status: Callable[[NodeSpec, NodeStatus], NodeStatus] | None = None
+    on_apply: Callable[[NodeSpec], object] | None = None
+    is_stuck: bool = False
+    is_mute: bool = False
+    preflight: tuple[Check, ...] = ()
+    answers: dict[str, Answer] = field(default_factory=dict)
 
     def has_file_with(self, content: str) -> bool:
         files = self.applied.cluster.files if self.applied else ()
@@ -129,7 +150,8 @@ class Host:
     @property
     def facts(self) -> Facts:
         machine_id = f"machine-{self.address.rpartition('.')[2]}"
-        return Facts(self.name, machine_id, self.address, (self.address,), networks=("192.0.2.0/24",), time=time.time())
+        usual = Facts(self.name, machine_id, self.address, (self.address,), networks=("192.0.2.0/24",))
+        return replace(usual, **{"time": time.time(), **self.other_facts})
 
     def kubelet(self, now: float) -> Kubelet:
         version = self.running[KUBELET].release if KUBELET in self.running else ""
@@ -147,7 +169,7 @@ class Agent:
     restart_s = RESTART_S
 
     def __init__(self, simulation: Simulation, host: Host) -> None:
-        self._simulation, self._host, self._loop = simulation, host, simulation.loop
+        self.simulation, self.host, self._loop = simulation, host, simulation.loop
         self._outbox: asyncio.Queue[Any] | None = None
         self._wake = asyncio.Event()
         self._reported: NodeStatus | None = None
@@ -167,16 +189,21 @@ class Agent:
         """Stop everything. Unless that is done `cleanly`, the coordinator notices only the silence."""
         self._outbox = self.follows = None
         for component in COMPONENTS:
-            self._host.stop(component)
+            self.host.stop(component)
         self.tasks[1].cancel()
         self._loop.call_later(0.0 if cleanly else SILENCE_S, self.tasks[0].cancel)
 
     # The connection
 
+    def disconnect(self) -> None:
+        """Close the stream until `reconnect`, as if only the agent had stopped. The components keep running."""
+        self._outbox = self.follows = None
+        self.tasks[0].cancel()
+
     def notice_partition(self) -> None:
         """Have a stream that crosses the partition carry nothing more, until both ends give it up."""
-        other = self._simulation.machine(self._host.coordinator)
-        if self.follows is not None and other is not None and other.is_cut != self._host.is_cut:
+        other = self.simulation.machine(self.host.coordinator)
+        if self.follows is not None and other is not None and other.is_cut != self.host.is_cut:
             self._outbox = self.follows = None
             self._loop.call_later(SILENCE_S, self.reconnect)
 
@@ -185,7 +212,7 @@ class Agent:
         self.tasks[0] = self._task(self._connect())
 
     async def _connect(self) -> None:
-        host, simulation = self._host, self._simulation
+        host, simulation = self.host, self.simulation
         while host.certificate and not self.tasks[1].done():
             planes = (each.address for each in host.spec.control_planes()) if host.spec else ()
             for address in dict.fromkeys((host.coordinator, *planes, simulation.announced(host))):
@@ -196,20 +223,21 @@ class Agent:
             await asyncio.sleep(RECONNECT_S)
 
     async def _stream(self, address: str, server: Server) -> None:
-        self._host.coordinator = address
-        stub = FleetServiceStub(self._simulation.channel(self._host.certificate, [address]))
+        self.host.coordinator = address
+        stub = FleetServiceStub(self.simulation.channel(self.host.certificate, [address]))
         async with contextlib.aclosing(stub.Connect(self._messages())) as answers:
             async for answer in answers:
                 if self._outbox is not None:
                     self.follows = server
-                    self._simulation.promises.after_order(self._host, server)
+                    self.simulation.promises.after_order(self.host, server)
                     await self._handle(stub, answer)
 
     async def _messages(self) -> AsyncIterator[Any]:
-        host, outbox = self._host, asyncio.Queue[Any]()
+        host, outbox = self.host, asyncio.Queue[Any]()
         self._outbox, self._reported = outbox, None
         held = host.routes or RouteTable(0, "")
-        hello = wire.Hello(version=__version__, protocol=1, time=time.time(), machine_id=host.facts.machine_id)
+        hello = wire.Hello(version=host.version or __version__, protocol=host.protocol, time=time.time())
+        hello.machine_id = host.facts.machine_id
         hello.routes.CopyFrom(wire.HeldRoutes(version=held.version, digest=held.digest))
         if host.spec:
             hello.generation, hello.term, hello.spec = host.spec.generation, host.spec.term, document.encode(host.spec)
@@ -219,33 +247,34 @@ class Agent:
             yield await outbox.get()
 
     async def _handle(self, stub: Any, answer: Any) -> None:
-        host, kind = self._host, answer.WhichOneof("message")
+        host, kind = self.host, answer.WhichOneof("message")
         if kind == "spec":
             spec = document.decode(answer.spec, NodeSpec, "spec")
-            self._simulation.promises.before_spec(host, spec)
+            self.simulation.promises.before_spec(host, spec)
             host.spec = spec
+            host.specs.append(spec)
             self._wake.set()
         elif kind == "routes" and self._outbox is not None:
             host.routes = updated(host.routes, decode_update(answer.routes))
             self._outbox.put_nowait(wire.ConnectRequest(routes_applied=host.routes.version))
-        elif kind == "checks":
-            await stub.ReportChecks(wire.ReportChecksRequest(id=answer.checks.id, checks=b"[]"))
-        elif kind == "health" and answer.health.connectivity:
-            found = document.encode(connectivity.ConnectivityAnswer(connectivity.HOST_PORTS[0], ()))
-            await stub.ReportHealth(wire.ReportHealthRequest(id=answer.health.id, connectivity=found))
-        elif kind == "health":
-            found = document.encode(HostHealth(self.conditions(), self._vip_status()))
-            await stub.ReportHealth(wire.ReportHealthRequest(id=answer.health.id, health=found))
-        elif kind == "probe":
-            life = "alive" if self._simulation.at(answer.probe.address) else "gone"
-            await stub.ReportProbe(wire.ReportProbeRequest(id=answer.probe.id, life=life, detail=life))
-        elif kind == "hold":
-            self._loop.create_task(_hold(stub, answer.hold.id))
+        else:
+            host.orders.append((kind, order := getattr(answer, kind)))
+            if respond := host.answers.get(kind) or ANSWERS.get(kind):
+                self._task(_unless_cut_off(respond(self, stub, order)))
+
+    def send(self, message: Any) -> None:
+        """Put a ConnectRequest on the stream, if there is one."""
+        if self._outbox is not None:
+            self._outbox.put_nowait(message)
+
+    def wake(self) -> None:
+        """Have the agent look at its host now, and not at its next interval."""
+        self._wake.set()
 
     def report(self, *, always: bool = False) -> None:
         """Send the status if it has changed."""
-        host, spec = self._host, self._host.spec
-        if self._outbox is None or spec is None:
+        host, spec = self.host, self.host.spec
+        if self._outbox is None or spec is None or host.is_mute:
             return
         converged = not self._restarting and _same(spec, host.applied)
         reason = reasons.OUT_OF_SYNC if self._is_paused else reasons.APPLYING
@@ -255,9 +284,9 @@ class Agent:
             replace(host.facts, time=0.0),
             self.conditions(),
             () if converged else (Pending("simulated", reason, "the host differs from its spec"),),
-            preflight=(),
-            version=__version__,
-            vip=self._vip_status(),
+            preflight=host.preflight,
+            version=host.version or __version__,
+            vip=self.vip_status(),
             certificates=host.certificates,
             boot_id=host.boot_id,
             reboot_required=host.reboot_required,
@@ -267,16 +296,19 @@ class Agent:
         if spec.restore_check and converged and not status.restore_check:
             failure = Pending("restore-check", reasons.RESTORE_CHECK_FAILED, "the host has no usable etcd data")
             status = replace(status, converged=False, pending=(failure,))
+        if host.edit_status:
+            status = host.edit_status(spec, status)
         if always or status != self._reported:
             self._reported = status
-            self._outbox.put_nowait(wire.ConnectRequest(status=document.encode(replace(status, facts=host.facts))))
+            timed = replace(status, facts=replace(status.facts, time=status.facts.time or host.facts.time))
+            self.send(wire.ConnectRequest(status=document.encode(timed)))
 
     def _passed_restore_check(self) -> str:
-        check, member = self._host.applied.restore_check if self._host.applied else None, self._host.member
+        check, member = self.host.applied.restore_check if self.host.applied else None, self.host.member
         return check.token if check and (check.snapshot or (member and not member.corrupt)) else ""
 
     def conditions(self) -> tuple[Condition, ...]:
-        host, found = self._host, [Condition("containerd", True, process=self._host.boot_id)]
+        host, found = self.host, [Condition("containerd", True, process=self.host.boot_id)]
         if host.has_bad_unit:
             found = [Condition("containerd", False, "not running", log=("/missing: No such file or directory",))]
         for name in host.installed:
@@ -293,11 +325,11 @@ class Agent:
                 found.append(Condition(name, ok, "" if ok else "etcd has no leader", process=process))
         return tuple(found)
 
-    def _vip_status(self) -> dict[str, object]:
-        host, spec = self._host, self._host.applied
+    def vip_status(self) -> dict[str, object]:
+        host, spec = self.host, self.host.applied
         if spec is None or not spec.vips or not spec.reaches("node"):
             return {}
-        holder = self._simulation.vip_holder is host
+        holder = self.simulation.vip_holder is host
         if self._vip[0] != (key := (spec.vips, spec.vip_keys, spec.vip_send_key, holder, host.serves_api)):
             ids = tuple(each.id for each in spec.vip_keys)
             status = replace(
@@ -313,12 +345,12 @@ class Agent:
 
     @property
     def _is_paused(self) -> bool:
-        return self._host.spec is not None and self._host.spec.paused_until > self._loop.now
+        return self.host.spec is not None and self.host.spec.paused_until > self._loop.now
 
     async def _reconcile(self) -> None:
-        host = self._host
+        host = self.host
         while True:
-            if host.spec and not self._is_paused and not _same(host.spec, host.applied):
+            if host.spec and not self._is_paused and not host.is_stuck and not _same(host.spec, host.applied):
                 await self._apply(host.spec)
                 continue
             if KUBELET in host.running and host.reserves_too_much:
@@ -326,7 +358,7 @@ class Agent:
                 await asyncio.sleep(1.0)
                 host.stop(KUBELET)
                 host.logs[KUBELET] = KUBELET_ERROR
-                self._simulation.changed()
+                self.simulation.changed()
                 await asyncio.sleep(1.0)
                 self._start()
                 continue
@@ -334,14 +366,16 @@ class Agent:
                 self._start()
             self.report(always=True)
             if self.follows is not None:
-                self._simulation.promises.while_connected(host, self.follows)
+                self.simulation.promises.while_connected(host, self.follows)
             timer = self._loop.call_later(REPORT_S, self._wake.set)
             await self._wake.wait()
             self._wake.clear()
             timer.cancel()
 
     async def _apply(self, spec: NodeSpec) -> None:
-        host, simulation, wanted = self._host, self._simulation, self._processes(spec)
+        host, simulation, wanted = self.host, self.simulation, self._processes(spec)
+        if host.on_apply:
+            host.on_apply(spec)
         if changed := {name for name in COMPONENTS if host.installed.get(name) != wanted.get(name)}:
             self._loop.active_at = self._loop.now
             simulation.promises.before_restart(host, spec, changed, wanted)
@@ -373,8 +407,8 @@ class Agent:
             await asyncio.Event().wait()
 
     def _boot(self, boots: int) -> None:
-        if self._host.boots == boots:
-            self._simulation.power_on(self._host)
+        if self.host.boots == boots:
+            self.simulation.power_on(self.host)
 
     def _processes(self, spec: NodeSpec) -> dict[str, Process]:
         running = spec.running
@@ -387,7 +421,7 @@ class Agent:
         digests = {each.name: each.sha256 for each in running.artifacts}
         return {
             name: Process(
-                self._simulation.releases[digests[name]],
+                self.simulation.releases[digests[name]],
                 (running.cluster.component(name), spec.restarts.get(name), own[name]),
             )
             for name in COMPONENTS
@@ -398,8 +432,8 @@ class Agent:
         def inputs(of: NodeSpec | None) -> object:
             return of and (of.reaches("etcd"), of.secrets, of.rotating_keys, of.key_versions, of.renew_before)
 
-        coordinator, now = self._simulation.coordinator, self._loop.now
-        is_due = spec.reaches("etcd") and inputs(spec) != inputs(self._host.applied)
+        coordinator, now = self.simulation.coordinator, self._loop.now
+        is_due = spec.reaches("etcd") and inputs(spec) != inputs(self.host.applied)
         if is_due and coordinator.records.host(spec.node.name):
             found = [
                 CertificateState(name, CA_COMMON_NAMES[name], key_id(signer.certificate), now, now + YEAR_S)
@@ -408,11 +442,11 @@ class Agent:
             ]
             if "kubernetes" in spec.rotating_keys:
                 found.append(replace(found[0], name="ca (2)", bundled_with="ca"))
-            self._host.certificates = (*found,)
+            self.host.certificates = (*found,)
 
     def _replace_etcd_data(self, spec: NodeSpec) -> None:
         """Set the data of another membership aside, and restore the first member of a new cluster."""
-        host, snapshots = self._host, self._simulation.snapshots
+        host, snapshots = self.host, self.simulation.snapshots
         assert spec.etcd is not None
         old, host.member, host.token = host.member, None, spec.etcd.token
         if source := spec.etcd.restore:
@@ -425,7 +459,7 @@ class Agent:
 
     def _start(self) -> None:
         """Start the components that do not run. Each one that exits leaves a log line."""
-        host = self._host
+        host = self.host
         before = {**host.logs}
         for name, process in host.installed.items():
             if name in host.running or name in self._restarting:
@@ -439,10 +473,10 @@ class Agent:
             host.is_registered &= name != KUBELET
         if before != host.logs:
             self._loop.active_at = self._loop.now
-            self._simulation.changed()
+            self.simulation.changed()
 
     def _exit_of(self, name: str, process: Process) -> str:
-        host = self._host
+        host = self.host
         assert host.applied is not None
         if name in host.broken or process.release in host.bad_releases.get(name, ()):
             return f"{name}: segmentation violation"
@@ -457,11 +491,11 @@ class Agent:
         if name != ETCD:
             return ""
         assert host.applied.etcd is not None
-        host.member = host.member or self._simulation.new_member(host, host.applied.etcd)
+        host.member = host.member or self.simulation.new_member(host, host.applied.etcd)
         if host.member is None:
             return '{"level":"fatal","msg":"discovery failed","error":"cannot fetch cluster info from peer urls"}'
         host.member.is_cut = host.is_cut
-        return host.member.start(host.name, self._simulation.etcd_versions[process.release])
+        return host.member.start(host.name, self.simulation.etcd_versions[process.release])
 
 
 def _same(spec: NodeSpec, applied: NodeSpec | None) -> bool:
@@ -470,6 +504,6 @@ def _same(spec: NodeSpec, applied: NodeSpec | None) -> bool:
     return spec == replace(applied, generation=spec.generation, paused_until=spec.paused_until)
 
 
-async def _hold(stub: Any, id: str) -> None:
+async def _unless_cut_off(answer: Awaitable[object]) -> None:
     with contextlib.suppress(grpc.aio.AioRpcError):
-        await stub.Holding(wire.HoldingRequest(id=id))
+        await answer

@@ -1,31 +1,21 @@
 """A simulated Kubernetes: the REST API over etcd's data, and the controllers and scheduler that a drain depends on."""
 
-import functools
-import re
 import time
 import zlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
-from urllib.parse import parse_qsl
 
 import msgspec
-from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN
+from kubefort_coordinator.core.clients.kubernetes.paths import Kind
 
+from tests.explore import rest
 from tests.explore.etcd import Data
+from tests.explore.rest import Object, is_ready, merged
 
-Object = dict[str, Any]
 NOT_READY_S, EVICTED_S = 50.0, 350.0
 """After a kubelet's last report, its node stops being Ready, and then its pods are evicted."""
-_PATH = re.compile(r"/(?:api/v1|apis/[^/]+/[^/]+)(?:/namespaces/([^/]+)(?=/))?(?:/([^/]+))?(?:/([^/]+))?(?:/([^/]+))?")
-_DISCOVERED = {
-    **{key: (kind.plural, kind.namespaced) for key, kind in KNOWN.items()},
-    ("autoscaling/v1", "HorizontalPodAutoscaler"): ("horizontalpodautoscalers", True),
-    ("certificates.k8s.io/v1", "CertificateSigningRequest"): ("certificatesigningrequests", False),
-    ("storage.k8s.io/v1", "VolumeAttachment"): ("volumeattachments", False),
-    ("v1", "PersistentVolume"): ("persistentvolumes", False),
-    ("v1", "PersistentVolumeClaim"): ("persistentvolumeclaims", True),
-}
+PINNED = "simulator.kubefort.dev/pinned"
+"""The annotation of an object whose status a test has chosen."""
 _CORDONED = {"key": "node.kubernetes.io/unschedulable", "effect": "NoSchedule"}
 
 
@@ -73,33 +63,90 @@ class Api:
         if self.data.objects.get(resource, {}).pop((namespace, name), None):
             self.data.revision += 1
 
-    def serve(self, method: str, target: str, body: bytes) -> tuple[int, Object]:
+    @property
+    def kinds(self) -> rest.Kinds:
+        """The built-in kinds, and those of the CustomResourceDefinitions."""
+        kinds = dict(rest.KINDS)
+        for spec in (definition["spec"] for definition in self.all("customresourcedefinitions")):
+            kind = Kind(spec["names"]["plural"], spec["scope"] == "Namespaced")
+            kinds |= {(f"{spec['group']}/{each['name']}", spec["names"]["kind"]): kind for each in spec["versions"]}
+        return kinds
+
+    def add(self, new: Object, *, pinned: bool = False) -> Object:
+        """Create or replace an object, as `kubectl apply` does. The controllers leave a `pinned` one as it is."""
+        kind = self.kinds[new["apiVersion"], new["kind"]]
+        if kind.namespaced:
+            new = merged({"metadata": {"namespace": "default"}}, new)
+        if pinned:
+            new = merged(new, {"metadata": {"annotations": {PINNED: ""}}})
+        return self.put(kind.plural, _defaulted(kind.plural, new))
+
+    def pin(self, resource: str, old: Object, patch: Object) -> Object:
+        """Patch an object, such as its status, and have the controllers leave it so until `unpin`."""
+        return self.patch(resource, old, merged(patch, {"metadata": {"annotations": {PINNED: ""}}}))
+
+    def unpin(self, resource: str, old: Object) -> Object:
+        return self.patch(resource, old, {"metadata": {"annotations": {PINNED: None}}})
+
+    def serve(self, method: str, target: str, body: bytes, accept: str = "") -> tuple[int, Object]:
         """Answer one request with its status code and document."""
-        path, namespace, resource, name, part, query = _parse(target)
+        path, namespace, resource, name, part, query = rest.parse(target)
         if not resource:
-            return _discover(path)
+            return rest.discover(path, self.kinds)
         if method == "GET" and not name:
-            items = [each for each in self.all(resource, namespace) if _selected(each, query)]
+            items = self.all(resource, namespace)
+            for selects in rest.selectors(query.get("labelSelector", ""), query.get("fieldSelector", "")):
+                items = [*filter(selects, items)]
+            if "as=Table" in accept:
+                return 200, rest.table(resource, items)
             return 200, {"metadata": {"resourceVersion": str(self.data.revision)}, "items": items}
+
         sent: Object = msgspec.json.decode(body) if body else {}
-        api = Api(self.data.copy()) if "dryRun" in query or "dryRun" in sent.get("deleteOptions", ()) else self
+        if resource == "subjectaccessreviews":
+            return 201, {"status": {"allowed": False}}
+        if namespace and "metadata" in sent:
+            sent["metadata"].setdefault("namespace", namespace)
+        is_dry_run = "dryRun" in query or "dryRun" in sent.get("deleteOptions", sent)
+        api = Api(self.data.copy()) if is_dry_run else self
         if method == "POST" and not name:
-            name = sent["metadata"].get("name") or f"{sent['metadata']['generateName']}{self.data.revision}"
-            if api.get(resource, name, namespace):
-                return _status(409, "AlreadyExists")
-            return 201, api.put(resource, _defaulted(resource, merged(sent, {"metadata": {"name": name}})))
+            return api._create(resource, sent)
         old = api.get(resource, name, namespace)
+        if method == "PATCH" and "force" in query:
+            return api._apply(resource, old, sent, manager=query.get("fieldManager", ""))
         if old is None:
-            is_apply = method == "PATCH" and "force" in query
-            return (201, api.put(resource, _defaulted(resource, sent))) if is_apply else _status(404, "NotFound")
+            return rest.status(404, "NotFound")
         if part == "eviction":
             return api._evict(old)
-        grace = query.get("gracePeriodSeconds") or str(sent.get("gracePeriodSeconds"))
-        if method == "DELETE" and resource == "pods" and grace != "0":
-            api._terminate(old)
-        elif method == "DELETE":
-            api.remove(resource, name, namespace)
-        return 200, api.patch(resource, old, sent) if method == "PATCH" else old
+        if _conflicts(old, sent):
+            return rest.status(409, "Conflict")
+        if method == "DELETE":
+            api._delete(resource, old, str(query.get("gracePeriodSeconds", sent.get("gracePeriodSeconds"))))
+        elif method == "PATCH":
+            return 200, api.patch(resource, old, sent)
+        elif method == "PUT":
+            return 200, api.put(resource, sent)
+        return 200, old
+
+    def _create(self, resource: str, sent: Object) -> tuple[int, Object]:
+        metadata = sent["metadata"]
+        name = metadata.get("name") or f"{metadata['generateName']}{self.data.revision}"
+        if self.get(resource, name, metadata.get("namespace", "")):
+            return rest.status(409, "AlreadyExists")
+        return 201, self.put(resource, _defaulted(resource, merged(sent, {"metadata": {"name": name}})))
+
+    def _apply(self, resource: str, old: Object | None, sent: Object, manager: str) -> tuple[int, Object]:
+        applied = self.data.objects.setdefault(f"{resource} as applied by {manager}", {})
+        key = sent["metadata"].get("namespace", ""), sent["metadata"]["name"]
+        earlier, applied[key] = applied.get(key), sent
+        if old is None:
+            return 201, self.put(resource, _defaulted(resource, sent))
+        return 200, self.patch(resource, old, rest.with_removals(earlier, sent))
+
+    def _delete(self, resource: str, old: Object, grace_s: str) -> None:
+        if resource == "pods" and grace_s != "0":
+            self._terminate(old)
+        else:
+            self.remove(resource, old["metadata"]["name"], old["metadata"].get("namespace", ""))
 
     def _terminate(self, pod: Object) -> None:
         if "deletionTimestamp" not in pod["metadata"]:
@@ -112,7 +159,7 @@ class Api:
             is_spare = not is_ready(pod) and (always or status["currentHealthy"] >= status["desiredHealthy"])
             if _matches(budget, pod) and _is_live(pod) and not status["disruptionsAllowed"] and not is_spare:
                 why = f"The disruption budget {name} needs {status['desiredHealthy']} healthy pods"
-                code, refusal = _status(429, "TooManyRequests")
+                code, refusal = rest.status(429, "TooManyRequests")
                 return code, refusal | {"details": {"causes": [{"reason": "DisruptionBudget", "message": why}]}}
         self._terminate(pod)
         return 201, {"kind": "Status", "status": "Success"}
@@ -128,19 +175,23 @@ class Api:
 
     def reconcile(self) -> None:
         """Bring everything to the state that the controllers and kubelets would reach in a few seconds."""
-        for node in self.all("nodes"):
+        for node in self._unpinned("nodes"):
             self._node(node)
         for pod in self.all("pods"):
-            self._pod(pod)
+            if not _is_pinned(pod) or not (_is_live(pod) or pod["metadata"].get("finalizers")):
+                self._pod(pod)
         for resource in ("deployments", "daemonsets"):
-            for workload in self.all(resource):
+            for workload in self._unpinned(resource):
                 self._workload(resource, workload)
-        for budget in self.all("poddisruptionbudgets"):
+        for budget in self._unpinned("poddisruptionbudgets"):
             pods = [each for each in self.all("pods") if _matches(budget, each) and _is_live(each)]
             healthy, desired = sum(map(is_ready, pods)), max(0, len(pods) - budget["spec"]["maxUnavailable"])
             status = {"currentHealthy": healthy, "desiredHealthy": desired, "expectedPods": len(pods)}
             status |= {"disruptionsAllowed": max(0, healthy - desired), "observedGeneration": 1}
             self.put("poddisruptionbudgets", {**budget, "status": status})
+
+    def _unpinned(self, resource: str) -> list[Object]:
+        return [each for each in self.all(resource) if not _is_pinned(each)]
 
     def _silent_s(self, node: str) -> float | None:
         return kubelet.silent_s if (kubelet := self.kubelets.get(node)) else EVICTED_S
@@ -255,23 +306,18 @@ _DAEMON_STATUS = (
 _DEPLOYMENT_STATUS = ("replicas", "updatedReplicas", "readyReplicas", "availableReplicas", "unavailableReplicas")
 
 
-def is_ready(each: Object) -> bool:
-    """Return whether a node or a pod is ready."""
-    conditions = each.get("status", {}).get("conditions", ())
-    return any(one["type"] == "Ready" and one["status"] == "True" for one in conditions)
-
-
 def is_evictable(pod: Object) -> bool:
     return _is_live(pod) and _owner(pod) == "ReplicaSet"
 
 
-def merged(old: Any, patch: Any) -> Any:
-    """Apply a JSON merge patch (RFC 7386)."""
-    if not isinstance(patch, dict):
-        return patch
-    old = old if isinstance(old, dict) else {}
-    both = {**old, **{key: merged(old.get(key), value) for key, value in patch.items()}}
-    return {key: value for key, value in both.items() if value is not None}
+def _conflicts(old: Object, sent: Object) -> bool:
+    """Return whether a request names another version of the object, or another object with its name."""
+    expected = sent.get("preconditions") or sent.get("metadata") or {}
+    return any(expected.get(key) not in (None, old["metadata"].get(key)) for key in ("uid", "resourceVersion"))
+
+
+def _is_pinned(found: Object) -> bool:
+    return PINNED in found["metadata"].get("annotations", ())
 
 
 def _is_live(pod: Object) -> bool:
@@ -292,40 +338,3 @@ def _now() -> str:
 
 def _defaulted(resource: str, new: Object) -> Object:
     return dict(merged({"spec": {"clusterIP": "10.96.0.99"}}, new)) if resource == "services" else new
-
-
-def _status(code: int, reason: str) -> tuple[int, Object]:
-    return code, {"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": reason}
-
-
-@functools.lru_cache(maxsize=1024)
-def _parse(target: str) -> tuple[str, str, str, str, str, dict[str, str]]:
-    path, _, query = target.partition("?")
-    match = _PATH.fullmatch(path.replace("%3A", ":"))
-    namespace, resource, name, part = match.groups("") if match else ("", "", "", "")
-    return path, namespace, resource, name, part, dict(parse_qsl(query))
-
-
-def _discover(path: str) -> tuple[int, Object]:
-    resources = [
-        {"name": plural, "kind": kind, "namespaced": namespaced}
-        for (version, kind), (plural, namespaced) in _DISCOVERED.items()
-        if path.endswith(f"/{version}") and ("/" in version) == path.startswith("/apis/")
-    ]
-    if path == "/apis":
-        return 200, {"groups": []}
-    return (200, {"resources": resources}) if resources else _status(404, "NotFound")
-
-
-def _selected(each: Object, query: Mapping[str, str]) -> bool:
-    labels = each["metadata"].get("labels", {})
-    for term in filter(None, query.get("labelSelector", "").split(",")):
-        key, equals, value = term.partition("=")
-        if not (labels.get(key) == value if equals else (key.lstrip("!") in labels) != key.startswith("!")):
-            return False
-    for term in filter(None, query.get("fieldSelector", "").split(",")):
-        key, _, value = term.partition("=")
-        found = functools.reduce(lambda inner, name: inner.get(name, {}), key.rstrip("!").split("."), each)
-        if ((found or "") == value) == key.endswith("!"):
-            return False
-    return True

@@ -21,10 +21,10 @@ from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.secret import Secret
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
+from kubefort_coordinator.core.feature import install
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 
 if TYPE_CHECKING:
@@ -79,7 +79,11 @@ class CoordinatorProcess(HostProcess):
         directory, clock = self.path(paths.COORDINATOR), self._loop.time
 
         def make(store: Store | None) -> Coordinator:
-            return with_features(Coordinator(directory, store, clock=clock, monotonic=clock))
+            coordinator = Coordinator(directory, store, clock=clock, monotonic=clock)
+            install(coordinator, self.simulation.features)
+            for hook in self.simulation.on_start:
+                hook(coordinator)
+            return coordinator
 
         while has_state(self):
             self.election = LeaderElection(directory, "", make, self.path(paths.COORDINATORS), self.path(paths.RUN))

@@ -10,7 +10,8 @@ from kubefort_coordinator.features.backups import snapshots
 
 from tests.explore.etcd import minor
 from tests.explore.host import API_SERVER, ETCD, KUBELET, SILENCE_S, Host, Process
-from tests.explore.kubernetes import is_evictable, is_ready
+from tests.explore.kubernetes import is_evictable
+from tests.explore.rest import is_ready
 
 if TYPE_CHECKING:
     from tests.explore.simulation import Simulation
@@ -50,19 +51,28 @@ class Promises:
     def check(self) -> None:
         """Raise the first Violation so far, and then write an object that must never be lost."""
         simulation = self._simulation
-        for error in simulation.loop.errors:
-            found = error.get("exception", error)
-            raise Violation(
-                "bug", "".join(traceback.format_exception(found)) if isinstance(found, Exception) else f"{error}"
-            )
+        self._raise_errors()
         self._snapshots_on_time()
         if (api := simulation.kubernetes) is not None:
             if (lost := [name for name in self._written if not api.get("configmaps", name)]) and not self.may_lose_data:
                 self._broken("destroyed", f"etcd has lost {len(lost)} acknowledged writes")
             self._written.append(f"write-{len(self._written)}")
             api.put("configmaps", {"metadata": {"name": self._written[-1]}})
+        self.raise_first()
+
+    def raise_first(self, tolerated: Collection[str] = ()) -> None:
+        """Raise the first Violation so far whose kind is not `tolerated`."""
+        self._raise_errors()
         for violation in self._found:
-            raise violation
+            if violation.kind not in tolerated:
+                raise violation
+
+    def _raise_errors(self) -> None:
+        for error in self._simulation.loop.errors:
+            found = error.get("exception", error)
+            raise Violation(
+                "bug", "".join(traceback.format_exception(found)) if isinstance(found, Exception) else f"{error}"
+            )
 
     def forget(self) -> None:
         """Drop the violations so far, so that `check` raises only new ones."""

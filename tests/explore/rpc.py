@@ -3,8 +3,9 @@
 import asyncio
 import contextlib
 import contextvars
+import inspect
 from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, NoReturn, Protocol, cast
@@ -25,6 +26,7 @@ class Client:
     address: str
     certificate: bytes
     closed: bool = False
+    metadata: tuple[tuple[str, str], ...] = ()
 
     @property
     def key(self) -> str:
@@ -44,8 +46,8 @@ class Client:
     def peer(self) -> str:
         return f"unix-abstract:{self.address}_0"
 
-    def invocation_metadata(self) -> tuple[()]:
-        return ()
+    def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
+        return self.metadata
 
     async def read(self) -> None:
         return None
@@ -69,12 +71,28 @@ class Channel:
         return partial(self._call, method)
 
     def unary_stream(self, method: str, **_: Any) -> Any:
-        return lambda request, **_: self._find().stream(method, self._client, request)
+        return partial(self._stream, method)
 
     stream_unary, stream_stream = unary_unary, unary_stream
 
-    async def _call(self, method: str, request: Any, **_: Any) -> Any:
-        return await self._find().call(method, self._client, request)
+    def _caller(self, metadata: Any) -> Client:
+        return replace(self._client, metadata=tuple(metadata)) if metadata else self._client
+
+    async def _call(self, method: str, request: Any, timeout: float | None = None, **options: Any) -> Any:
+        server, caller = self._find(), self._caller(options.get("metadata"))
+        if not isinstance(server, Port):  # etcd answers at once
+            return await server.call(method, caller, request)
+        try:
+            async with asyncio.timeout(timeout):
+                return await server.call(method, caller, request)
+        except TimeoutError:
+            raise failure("Deadline Exceeded", grpc.StatusCode.DEADLINE_EXCEEDED) from None
+
+    async def _stream(self, method: str, request: Any, **options: Any) -> AsyncIterator[Any]:
+        answers: Any = self._find().stream(method, self._caller(options.get("metadata")), request)
+        async with contextlib.aclosing(answers):
+            async for answer in answers:
+                yield answer
 
     async def channel_ready(self) -> None:
         while True:
@@ -84,6 +102,12 @@ class Channel:
             await asyncio.sleep(1.0)
 
     async def close(self) -> None:
+        return None
+
+    async def __aenter__(self) -> Channel:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
         return None
 
 
@@ -103,11 +127,34 @@ class BlockingChannel:
         pass
 
 
+@dataclass
+class Tap:
+    """What a test does to the calls that reach any coordinator. Each key is the name of an RPC.
+
+    Attributes:
+        before: Gets each request. It may raise `failure`, or return an awaitable that delays the call.
+        after: Gets each response, and returns the one to send.
+    """
+
+    before: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
+    after: dict[str, Callable[[Any], Any]] = field(default_factory=dict)
+
+    async def request(self, method: str, request: Any) -> None:
+        hook = self.before.get(method.rpartition("/")[2])
+        if hook and inspect.isawaitable(delay := hook(request)):
+            await delay
+
+    def response(self, method: str, response: Any) -> Any:
+        hook = self.after.get(method.rpartition("/")[2])
+        return hook(response) if hook else response
+
+
 class Port:
     """Stands in for the coordinator's Port. Each call runs in a task of its own, as it does in a gRPC server."""
 
-    def __init__(self, records: object, interceptors: Sequence[Any], limits: object, **_: Any) -> None:
-        self.server, (self._interceptor,) = self, interceptors
+    def __init__(self, tap: Tap, records: object, interceptors: Sequence[Any], limits: object, **_: Any) -> None:
+        self.server, (self._interceptor,), self._tap = self, interceptors, tap
+        self.listener = SimpleNamespace(connections=())
         self._methods: dict[str, Any] = {}
         self._context = contextvars.copy_context()
         self._calls: dict[asyncio.Task[Any], None] = {}
@@ -144,6 +191,7 @@ class Port:
         return found.unary_unary or found.unary_stream or found.stream_unary or found.stream_stream
 
     async def call(self, method: str, client: Client, request: Any) -> Any:
+        await self._tap.request(method, request)
         task = self._start((await self._handler(method))(request, client))
         try:
             await asyncio.wait({task})
@@ -151,9 +199,10 @@ class Port:
             task.cancel()
         if task.cancelled():
             raise failure("Socket closed")
-        return task.result()
+        return self._tap.response(method, task.result())
 
     async def stream(self, method: str, client: Client, request: Any) -> AsyncIterator[Any]:
+        await self._tap.request(method, request)
         handler, answers = await self._handler(method), asyncio.Queue[Any]()
 
         async def pump() -> None:
@@ -169,7 +218,7 @@ class Port:
         task.add_done_callback(lambda _: answers.put_nowait(None))
         try:
             while (answer := await answers.get()) is not None:
-                yield answer
+                yield self._tap.response(method, answer)
         finally:
             task.cancel()
         if task.cancelled():

@@ -2,6 +2,7 @@
 
 import contextlib
 import ssl
+from collections.abc import Mapping
 from typing import Any
 from unittest.mock import patch
 
@@ -24,15 +25,16 @@ _OWN_PATHS = ("COORDINATOR", "COORDINATORS", "DATABASE", "REPLICA", "FORCE_TAKEO
 
 
 class Shell(HostProcess):
-    def kfctl(self, *arguments: str) -> Result:
+    def kfctl(self, *arguments: str, input: str | None = None, replaced: Mapping[str, Any] = {}) -> Result:
+        """Run a command. `replaced` has names to patch, which take precedence over the host's."""
         if self.host.spec is not None:
             write(self.path(paths.SPEC), document.encode(self.host.spec))
         own = {f"kubefort.system.paths.{name}": self.path(getattr(paths, name)) for name in _OWN_PATHS}
         line = ["--kfctl-config", str(self.path(paths.OPERATOR_CONFIG)), *arguments]
         with contextlib.ExitStack() as cleanup:
-            for name, value in {**self._replacements(), **own}.items():
+            for name, value in {**self._replacements(), **own, **replaced}.items():
                 cleanup.enter_context(patch(name, value))
-            return self.context().run(CliRunner().invoke, cli, line, catch_exceptions=False)
+            return self.context().run(CliRunner().invoke, cli, line, input=input, catch_exceptions=False)
 
     def _replacements(self) -> dict[str, Any]:
         async def nothing(*_: object, **__: object) -> tuple[()]:

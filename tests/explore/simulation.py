@@ -6,17 +6,17 @@ By default the coordinator starts on cp1, and with three control-plane hosts eac
 import asyncio
 import contextlib
 import functools
-import json
 import logging
 import os
 import pickle
+import pkgutil
 import random
 import shutil
 import sys
 import tempfile
 import threading
 import time
-from collections.abc import AsyncGenerator, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -49,12 +49,15 @@ from kubefort_coordinator.core.clients.kubernetes import http
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.desired.credentials import ClientPems
+from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.pki import tokens
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import budget, sampled_log
+from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
 
-from tests.explore import rpc
+from tests.explore import rest, rpc, subprocesses
+from tests.explore.bundles import bundle
 from tests.explore.etcd import Data, Member, Raft
 from tests.explore.host import API_SERVER, BAD_UNIT, ETCD, KUBELET, Agent, Host
 from tests.explore.kubernetes import EVICTED_S, NOT_READY_S, Api
@@ -71,7 +74,6 @@ from tests.explore.process import (
 )
 from tests.explore.promises import Promises
 from tests.explore.shell import Shell
-from tests.support.coordinator.fakes import bundle
 
 RELEASES = {"v1.34.3": "3.5.26", "v1.35.6": "3.6.13", "v1.36.2": "3.6.13"}
 """The bundles, as Kubernetes version → etcd version. A cluster starts with the first."""
@@ -99,25 +101,28 @@ WEB = {
     },
 }
 _dump = functools.lru_cache(64)(lambda pickled, dump=kubectl_yaml.dump: dump(pickle.loads(pickled)))
-_SHORTCUTS: dict[str, Any] = {
+SHORTCUTS: dict[str, Any] = {
     # These take most of the time, and decide nothing here.
     "kubefort.config.kubectl_yaml.dump": lambda value: _dump(pickle.dumps(value)),
-    "kubefort.model.bounds.bounded": lambda value, *_: value,
     "kubefort_coordinator.core.desired.credentials.VersionedCredentials.client_tls": lambda *_: ClientPems(
         b"", b"", b""
     ),
     "kubefort_coordinator.core.util.memory.trim": bool,
+    "kubefort_coordinator.features.replication.leadership.POLL_INTERVAL_S": 2.0,
+    "kubefort_coordinator.core.engine.controller.Controller.deadline_s": None,  # the simulated clock jumps
+    "kubefort_coordinator.core.operations.upgrade.cluster_phases.SNAPSHOT_COUNT": 1,
+}
+_FOR_LONG_RUNS: dict[str, Any] = {
+    # Days pass sooner without these bounds, and if these controllers run less often.
+    "kubefort.model.bounds.bounded": lambda value, *_: value,
     "kubefort_coordinator.features.address_changes.controller.HostAddresses.delay_s": 240.0,
     "kubefort_coordinator.features.address_changes.controller.HostAddresses.interval_s": 240.0,
     "kubefort_coordinator.features.health.applications.READ_S": 86400.0,
     "kubefort_coordinator.features.health.applications.MIN_PAUSE_S": 60.0,
     "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.delay_s": 240.0,
     "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.interval_s": 240.0,
-    "kubefort_coordinator.features.replication.leadership.POLL_INTERVAL_S": 2.0,
-    "kubefort_coordinator.core.engine.controller.Controller.deadline_s": None,  # the simulated clock jumps
-    "kubefort_coordinator.core.operations.upgrade.cluster_phases.SNAPSHOT_COUNT": 1,
 }
-_IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
 @dataclass
@@ -142,9 +147,14 @@ class Simulation:
     Attributes:
         leader, server: The machine and the server of the coordinator that began to serve last.
         coordinator: That coordinator or, once it has stopped serving, a copy of what it had stored.
+        features, on_start: What each coordinator that starts gets, and the functions that are called with it.
+        interceptors: They get each request to an API server first, and may respond or raise Unavailable.
+        tap: The same for the requests to a coordinator.
+        originals: What the product has instead of each replaced name.
     """
 
     agent_class = Agent
+    shortcuts = SHORTCUTS | _FOR_LONG_RUNS
     leader: Host
     server: Server
     coordinator: Coordinator
@@ -159,6 +169,11 @@ class Simulation:
         self.history: list[str] = []
         self.agents: dict[Host, Agent] = {}
         self.processes: dict[Host, CoordinatorProcess] = {}
+        self.features: Sequence[Feature] = FEATURES
+        self.on_start: list[Callable[[Coordinator], object]] = []
+        self.interceptors: list[Callable[[rest.Request], rest.Response | None]] = []
+        self.tap = rpc.Tap()
+        self.originals: dict[str, Any] = {}
         self.loop.moved = self._clock_moved
         self._apis: dict[Raft, tuple[Api, object]] = {}
         self._watchers: list[asyncio.Event] = []
@@ -219,6 +234,7 @@ class Simulation:
             "kubefort.system.log.verbatim": len,
             "asyncio.run": self.loop.run_until_complete,
             "asyncio.run_coroutine_threadsafe": run_coroutine_inline,
+            "asyncio.create_subprocess_exec": subprocesses.start,
             "asyncio.open_connection": self._open_connection,
             "grpc.ssl_channel_credentials": lambda ca, key=b"", certificate=b"": certificate,
             "grpc.aio.secure_channel": self._secure_channel,
@@ -233,10 +249,13 @@ class Simulation:
             "kubefort_coordinator.features.backups.snapshots.SNAPSHOTS": _OnEachHost(self, paths.SNAPSHOTS),
             "kubefort.config.flag_probe.judge": lambda *_: flag_probe.FlagProbeResult(),
             "kubefort_coordinator.features.backups.snapshots.check": verified,
-            "kubefort_coordinator.core.daemon.server.GrpcPort": rpc.Port,
+            "kubefort_coordinator.core.daemon.server.GrpcPort": partial(rpc.Port, self.tap),
+            "kubefort_coordinator.core.state.audit._to_journal": bool,  # this machine's log gets no entries
             "kubefort_coordinator.core.daemon.server.ServerCertificate.credentials": lambda *_, **__: None,
         }
-        yield from (patch(name, value) for name, value in {**replaced, **_SHORTCUTS}.items())
+        for name, value in (replaced | self.shortcuts).items():
+            self.originals[name] = pkgutil.resolve_name(name)
+            yield patch(name, value)
         yield patch.multiple(http, request=self._request, lines=self._lines, client_context=lambda *_: None)
         for each in (budget.TokenBucket, sampled_log.SampledLog, tokens.RateLimit):  # their default is the real clock
             yield patch.object(each.__init__, "__defaults__", (clock,))
@@ -398,7 +417,7 @@ class Simulation:
             if host.member is not None:
                 host.member.raft.elect()
         self.loop.active_at = self.loop.now
-        self._end_watches()
+        self.end_watches()
         self.changed()
 
     def channel(self, certificate: str, addresses: Sequence[str], port: int = FLEET_PORT) -> Any:
@@ -409,7 +428,7 @@ class Simulation:
                 return server._fleet if port == FLEET_PORT else server._enrolment
             raise rpc.failure("Connection refused")
 
-        return rpc.Channel(find, rpc.Client(HERE.get().host.address, certificate.encode()))
+        return rpc.Channel(find, rpc.Client(self._here.host.address, certificate.encode()))
 
     def _member(self, target: str) -> Member:
         host = self.at(target.rpartition(":")[0])
@@ -446,25 +465,38 @@ class Simulation:
         return host
 
     async def _request(
-        self, tls: None, url: str, method: str, path: str, body: bytes = b"", **_: object
+        self, tls: None, url: str, method: str, path: str, body: bytes = b"", **options: Any
     ) -> http.Response:
+        """Answer as `http.request` does. `options` are its remaining arguments."""
         await asyncio.sleep(0)
         host = self._server(url)
+        if self.interceptors:
+            sent = msgspec.json.decode(body) if body else {}
+            request = rest.Request(host.name, method, rest.parse(path), sent, options.get("user"))
+            for intercept in self.interceptors:
+                if (response := intercept(request)) is not None:
+                    return http.Response(response[0], rest.encode(response[1]))
+        code, answer = self._serve(host, method, path, body, options.get("accept", ""))
+        return http.Response(code, rest.encode(answer))
+
+    def _serve(self, host: Host, method: str, path: str, body: bytes, accept: str) -> rest.Response:
         if path == "/version":
-            return http.Response(200, json.dumps({"gitVersion": host.running[API_SERVER].release}).encode())
+            return 200, {"gitVersion": host.running[API_SERVER].release}
         if path == "/metrics":
-            return http.Response(200, b"")
+            return 200, b""
         if not host.serves_api:
-            return http.Response(500, b"[-]etcd failed: reason withheld")
+            return 500, b"[-]etcd failed: reason withheld"
         if path.startswith("/readyz"):
-            return http.Response(200, b"ok")
+            return 200, b"ok"
+        if rest.parse(path).part == "log":
+            return 200, b""
         assert host.member is not None
         api = self.api(host.member.raft)
         nodes = [*api.all("nodes")]
-        code, answer = api.serve(method, path, body)
+        response = api.serve(method, path, body, accept)
         if method != "GET" and nodes != api.all("nodes"):
-            self._end_watches()
-        return http.Response(code, msgspec.json.encode(answer))
+            self.end_watches()
+        return response
 
     async def _lines(self, tls: None, url: str, *_: object) -> AsyncGenerator[bytes]:
         """Answer a watch of nodes. At the first change, tell the client to list them again."""
@@ -480,7 +512,7 @@ class Simulation:
         else:
             yield b'{"type": "ERROR", "object": {}}'
 
-    def _end_watches(self) -> None:
+    def end_watches(self) -> None:
         while self._watchers:
             self._watchers.pop().set()
 
@@ -526,25 +558,26 @@ class Simulation:
         self.agents[host].reconnect()
         self.loop.active_at = self.loop.now
 
-    def enrol(self, host: Host, token: str) -> None:
+    def enrol(self, host: Host, token: str) -> Any:
+        """Return the EnrolResponse. Raises AioRpcError."""
         host.key = identity.new_key()
         request = fleet_pb2.EnrolRequest(
             token=token,
             csr=identity.new_csr(host.key, host.name),
             facts=document.encode(host.facts),
-            version=__version__,
-            time=time.time(),
+            version=host.version or __version__,
+            time=host.facts.time,
         )
 
         def call() -> Any:
             stub: Any = EnrolmentServiceStub(self.channel("", [self.leader.address], ENROLMENT_PORT))
             return self.loop.run_until_complete(stub.Enrol(request))
 
-        host.certificate, host.coordinator = (
-            HostProcess(self, host).context().run(call).certificate,
-            self.leader.address,
-        )
-        self.hosts += [host] * (host not in self.hosts)
+        response = HostProcess(self, host).context().run(call)
+        host.certificate, host.coordinator = response.certificate, self.leader.address
+        if host not in self.hosts:
+            self.hosts.append(host)
+        return response
 
     def begin(self, arguments: BootstrapArguments) -> None:
         """Bootstrap the cluster, and join its hosts."""
@@ -594,7 +627,7 @@ class Simulation:
             if not host.is_registered:
                 host.is_registered = True
                 Api(server.member.raft.data).register(host.name)
-                self._end_watches()
+                self.end_watches()
         self.promises.after_change()
         for host, agent in self.agents.items():
             if host.up:
@@ -692,7 +725,7 @@ def script_flags(words: Sequence[str]) -> list[str]:
     return [each for name, given in flags.items() if name in known for each in given]
 
 
-def _next_noon() -> float:
+def next_noon() -> float:
     """Return noon of the day after tomorrow. Certificates have the real time, so the simulated time must be later."""
     return time.mktime((*time.localtime(time.time() + 2 * 86400)[:3], 12, 0, 0, 0, 0, -1))
 
@@ -712,9 +745,9 @@ def _template(
     control_planes: int, releases: tuple[tuple[str, str], ...], apart: bool
 ) -> tuple[tempfile.TemporaryDirectory[str], bytes]:
     """Bootstrap a cluster with two workers, an application and a snapshot. Return its directory and its state."""
-    kept = tempfile.TemporaryDirectory(dir=_IN_MEMORY)
+    kept = tempfile.TemporaryDirectory(dir=IN_MEMORY)
     directory, first = Path(kept.name), Host("coordinator", ADDRESS) if apart else Host("cp1", "192.0.2.1")
-    state = State(_next_noon(), apart=first) if apart else State(_next_noon(), hosts=[first])
+    state = State(next_noon(), apart=first) if apart else State(next_noon(), hosts=[first])
     set_up(directory, first)
     planes = (HostEntry(f"cp{number + 1}", "control-plane") for number in range(control_planes))
     entries = (*planes, HostEntry("w1", "worker"), HostEntry("w2", "worker"))
@@ -750,7 +783,7 @@ def cluster(control_planes: int, releases: dict[str, str] = RELEASES, *, apart: 
     With `apart`, it has `store: sqlite`, and its only coordinator runs on a machine of its own.
     """
     template, state = _template(control_planes, (*releases.items(),), apart)
-    with tempfile.TemporaryDirectory(dir=_IN_MEMORY) as directory:
+    with tempfile.TemporaryDirectory(dir=IN_MEMORY) as directory:
         shutil.copytree(template.name, directory, dirs_exist_ok=True)
         with Simulation(Path(directory), pickle.loads(state), releases) as simulation:
             yield simulation

@@ -17,10 +17,10 @@ from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.features.backups import backup, backup_file
 from msgspec import inspect
 
+from tests.explore.bundles import bundle
 from tests.fuzz import api_objects, host_files
 from tests.fuzz.inputs import TEXTS, VALID, Inputs
 from tests.fuzz.result import Result
-from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.world import World
 from tests.support.paths import REPOSITORY
 

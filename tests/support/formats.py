@@ -89,7 +89,7 @@ class _RunningAgent(Agent):
     """An agent on a host whose components already run as its stored spec says."""
 
     def __init__(self, simulation: Simulation, host: Host) -> None:
-        self._simulation = simulation
+        self.simulation = simulation
         if host.applied is not None and not host.installed:
             host.installed = self._processes(host.applied)
         super().__init__(simulation, host)
@@ -102,7 +102,7 @@ def _upgrading_agent(old_version: str) -> type[Agent]:
         version = old_version
 
         def report(self, *, always: bool = False) -> None:
-            upgrade = self._host.applied.self_upgrade if self._host.applied else None
+            upgrade = self.host.applied.self_upgrade if self.host.applied else None
             if upgrade is not None and not upgrade.staged:
                 self.version = upgrade.version
             with patch("tests.explore.host.__version__", self.version):

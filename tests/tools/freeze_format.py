@@ -42,10 +42,10 @@ from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.main import write_backup
 
+from tests.explore.bundles import bundle
 from tests.explore.host import Host
 from tests.explore.process import HostProcess
 from tests.explore.simulation import RELEASES, VIP, WEB, Simulation, State, set_up
-from tests.support.coordinator.fakes import bundle
 
 PASSPHRASE = "test passphrase, which protects nothing"
 NEXT_VERSION = "99.0.0"

@@ -23,7 +23,8 @@ from tests.bench.rollouts.history import History, HostChange, HostSettings
 from tests.bench.rollouts.kubelets import Kubelet, Kubelets
 from tests.bench.rollouts.scenario import CONTROL_PLANE, NEW_VERSION, OLD_VERSION, ZONE, Scenario, worker_names
 from tests.bench.rollouts.settings import SETTINGS, Harm, Setting, SettingName, harm_of
-from tests.support.coordinator.fakes import Fakes, bundle
+from tests.explore.bundles import bundle
+from tests.support.coordinator.fakes import Fakes
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import Host, World
 

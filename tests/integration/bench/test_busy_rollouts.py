@@ -15,7 +15,7 @@ from tests.bench import busy
 from tests.bench.busy_api import key_of
 from tests.bench.busy_cluster import STOP_S, TYPO
 from tests.bench.busy_site import Site, with_workers
-from tests.explore.kubernetes import merged
+from tests.explore.rest import merged
 from tests.support.paths import REPOSITORY
 
 READY = {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}}

@@ -16,7 +16,7 @@ from tests.bench import busy
 from tests.bench.busy_api import Key, key_of
 from tests.bench.busy_cluster import STOP_S, TYPO
 from tests.bench.busy_site import Site, with_workers
-from tests.explore.kubernetes import Object, merged
+from tests.explore.rest import Object, merged
 
 REBOOT = ("node", "reboot")
 UPGRADE = ("upgrade", "apply", busy.NEW)

@@ -15,7 +15,7 @@ from kubefort_coordinator.core.api import bundle_admission
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.upgrade import NEW, OLD, cluster, with_both_bundles
 from tests.support.coordinator.world import LONG
 from tests.support.kfctl import download_site

@@ -17,7 +17,8 @@ from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.registry import FEATURES
 
-from tests.support.coordinator.fakes import Fakes, bundle
+from tests.explore.bundles import bundle
+from tests.support.coordinator.fakes import Fakes
 from tests.support.coordinator.world import LONG, Host, World
 
 QUICK_GATE = GateSettings(settle_s=0.0)

@@ -10,7 +10,8 @@ from kubefort.model.operations.operation import GateSettings, OperationState, Up
 from kubefort.model.settings.cluster import HostEntry
 from kubefort.v1 import control_pb2
 
-from tests.support.coordinator.fakes import Fakes, bundle
+from tests.explore.bundles import bundle
+from tests.support.coordinator.fakes import Fakes
 from tests.support.coordinator.running import Running, arguments
 from tests.support.coordinator.world import LONG, World
 

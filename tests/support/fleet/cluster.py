@@ -12,7 +12,8 @@ from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
-from tests.support.coordinator.fakes import FakeKubernetes, Fakes, bundle, workload
+from tests.explore.bundles import bundle
+from tests.support.coordinator.fakes import FakeKubernetes, Fakes, workload
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 PLANES = 3

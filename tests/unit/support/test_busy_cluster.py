@@ -7,8 +7,8 @@ import pytest
 
 from tests.bench.busy import Tenants
 from tests.bench.busy_cluster import START_S, STOP_S, BusyCluster
-from tests.explore.kubernetes import Object, is_ready
 from tests.explore.loop import Loop
+from tests.explore.rest import Object, is_ready
 
 PODS = "/api/v1/namespaces/team-0/pods"
 NODES = ("w1", "w2", "w3")

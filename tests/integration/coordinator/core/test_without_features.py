@@ -14,7 +14,7 @@ from kubefort.model.operations.operation import (
 from kubefort.model.reports.overview import Overview
 from kubefort.v1 import control_pb2
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import serving
 from tests.support.coordinator.upgrade import ALL_HOSTS, ENTRIES, NEW, OLD, cluster, options, upgrade
 from tests.support.coordinator.world import LONG

@@ -16,8 +16,8 @@ from kubefort.errors import Refused
 from kubefort.model.settings.cluster import Cluster
 from kubefort.system import files
 
+from tests.explore.bundles import bundle
 from tests.lab import debian
-from tests.support.coordinator.fakes import bundle
 from tests.support.signing import key_pair, release, sign
 
 P256 = "-algorithm EC -pkeyopt ec_paramgen_curve:P-256"

@@ -13,7 +13,7 @@ from kubefort.system import files, paths
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 
 
 class Leader:

@@ -25,7 +25,7 @@ from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.kfctl.cli import Kfctl, fake_binary, json_lines
 from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
 from tests.support.kfctl.overviews import FINE, HOST, STATUS

@@ -24,7 +24,7 @@ from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import parse
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.kfctl.cli import Kfctl
 from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 

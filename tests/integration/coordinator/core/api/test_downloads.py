@@ -24,7 +24,7 @@ from kubefort_coordinator.core.api import fleet
 from kubefort_coordinator.core.artifacts import downloads
 from kubefort_coordinator.core.phases.hosts import PrepareHosts
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.world import LONG, Host
 

@@ -11,7 +11,7 @@ from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki.identity import Identity
 from kubefort.v1 import control_pb2
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.running import Running, serving
 from tests.support.coordinator.world import LONG

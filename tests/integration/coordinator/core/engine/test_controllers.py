@@ -16,7 +16,7 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.host_failure import dead_hosts
 from kubefort_coordinator.features.registry import FEATURES
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import serving
 from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster
 from tests.support.coordinator.world import LONG, World

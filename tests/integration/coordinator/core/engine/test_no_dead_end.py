@@ -35,7 +35,7 @@ from kubefort_coordinator.features.nodes import left_cordoned
 from kubefort_coordinator.features.restore import prepare
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.upgrade import ENTRIES, NEW, OLD, cluster, options, pod, upgrade, with_both_bundles
 

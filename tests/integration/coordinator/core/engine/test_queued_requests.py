@@ -34,8 +34,8 @@ from kubefort_coordinator.core.engine import queue
 from kubefort_coordinator.core.state.records.documents import Attempt
 from msgspec.structs import replace
 
+from tests.explore.bundles import bundle
 from tests.support.coordinator.crash_injection import Killed
-from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.running import Running, arguments, serving
 from tests.support.coordinator.upgrade import pod
 from tests.support.coordinator.world import LONG

@@ -22,7 +22,7 @@ from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import setup
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import Running
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members

@@ -14,7 +14,7 @@ from kubefort_coordinator.features.backups import backup_file, schedule, snapsho
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, require_snapshot
 from kubefort_coordinator.features.registry import with_features
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import CONTROL_PLANES, Running
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members

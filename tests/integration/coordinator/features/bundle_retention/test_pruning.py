@@ -22,7 +22,7 @@ from kubefort_coordinator.features.bundle_retention.pruning import BundlePruner,
 from kubefort_coordinator.features.restore.etcd import check_snapshot
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.upgrade import NEW, OLD, cluster, options, upgrade, with_both_bundles
 from tests.support.coordinator.world import LONG

@@ -21,7 +21,7 @@ from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.component_upgrade import multi_minor
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.upgrade import ALL_HOSTS, NEW, OLD, cluster, options, upgrade
 

@@ -23,7 +23,8 @@ from kubefort_coordinator.features.health import phases as addon_phases
 from kubefort_coordinator.features.health.connectivity import check, kubelets, objects
 from kubefort_coordinator.features.health.connectivity import gate as connectivity
 
-from tests.support.coordinator.fakes import FakeKubernetes, bundle
+from tests.explore.bundles import bundle
+from tests.support.coordinator.fakes import FakeKubernetes
 from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.upgrade import pod as replica

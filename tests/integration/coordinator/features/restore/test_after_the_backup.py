@@ -19,7 +19,7 @@ from kubefort.system import files
 from kubefort_coordinator.core.desired.render import changed_since
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.restores import back_up, confirm, lose_and_restore
 from tests.support.coordinator.running import ENTRIES, QUICK_GATE, Running, arguments
 from tests.support.coordinator.services import POOL, set_pool

@@ -47,7 +47,7 @@ from kubefort_coordinator.features.restore import prepare as restore_cluster
 from kubefort_coordinator.main import setup
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.operators import add_operator, status_of
 from tests.support.coordinator.restores import admit_root, confirm, forge

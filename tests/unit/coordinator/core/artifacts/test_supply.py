@@ -35,7 +35,7 @@ from kubefort_coordinator.features.self_upgrade.operation import AddPackages
 from kubefort_coordinator.features.self_upgrade.packages import stored_packages
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import arguments
 from tests.support.signing import key_pair, release, sign
 

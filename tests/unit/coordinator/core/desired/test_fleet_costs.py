@@ -24,7 +24,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Hos
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.registry import with_features
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 
 CLUSTER = Cluster("v1.36.2", pod_subnets=("10.0.0.0/11",), cert_sans=tuple(f"api{n}.example.org" for n in range(99)))
 

@@ -23,8 +23,8 @@ from kubefort_coordinator.core.checks import startup
 from kubefort_coordinator.core.operations.upgrade import smoke_test_phases
 from kubefort_coordinator.core.state.records.documents import CSRRecord
 
+from tests.explore.bundles import bundle
 from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.fakes import bundle
 from tests.support.coordinator.faults import LAST_LINE, crashing, reporting, runs, stuck
 from tests.support.coordinator.running import Running
 from tests.support.coordinator.upgrade import ENTRIES, NEW, OLD, cluster, options, steps, upgrade

@@ -44,7 +44,8 @@ from kubefort_coordinator.features.etcd_repair.feature import EtcdRepair
 from kubefort_coordinator.features.nodes import blockers
 from msgspec.structs import replace
 
-from tests.support.coordinator.fakes import FakeEtcd, FakeKubernetes, bundle
+from tests.explore.bundles import bundle
+from tests.support.coordinator.fakes import FakeEtcd, FakeKubernetes
 from tests.support.coordinator.faults import crashing, reporting
 from tests.support.coordinator.operators import add_operator
 from tests.support.coordinator.running import Running, arguments

@@ -12,7 +12,7 @@ from kubefort.model.settings.cluster import ComponentSettings, HostEntry
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2
 
-from tests.support.coordinator.fakes import bundle
+from tests.explore.bundles import bundle
 from tests.support.coordinator.running import Running, arguments
 from tests.support.coordinator.upgrade import NEW, OLD, cluster, options
 

@@ -29,9 +29,10 @@ from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.phases import kube_proxy, writes
 from kubefort_coordinator.features.reconfigure.convert import ConvertProxy
 
+from tests.explore.bundles import bundle
 from tests.lab.artifacts import CURRENT
 from tests.support.coordinator.admission import AdmittingKubernetes, case, policy
-from tests.support.coordinator.fakes import bundle, workload
+from tests.support.coordinator.fakes import workload
 from tests.support.coordinator.running import QUICK_GATE, Running
 from tests.support.coordinator.upgrade import NEW, OLD, cluster, options, steps, upgrade
 from tests.support.parity.api_server import api_server

@@ -1,0 +1,3 @@
+from tests.explore.fixtures import cluster, simulate
+
+__all__ = ["cluster", "simulate"]
