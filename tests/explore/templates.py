@@ -61,7 +61,7 @@ def simulate(
     shape = repr((hosts, replicated, releases, [type(feature) for feature in features], settings))
     if shape not in _templates:
         template = tempfile.TemporaryDirectory(dir=IN_MEMORY)
-        first = Host(hosts[0].name, "192.0.2.1") if replicated else Host("coordinator", ADDRESS)
+        first = Host(hosts[0].name if hosts else "cp1", "192.0.2.1") if replicated else Host("coordinator", ADDRESS)
         state = State(next_noon(), hosts=[first]) if replicated else State(next_noon(), apart=first)
         set_up(Path(template.name), first)
         with _started(Path(template.name), state, releases, always, features) as cluster:
