@@ -1,27 +1,32 @@
 """Provide a coordinator that listens on loopback, with or without a bundle, and a real agent connected to it."""
 
-import asyncio
 import dataclasses
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from kubefort.system import files
-from kubefort.system.retry import within
 from kubefort_agent.agent import Agent
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.phase import Outcome, Phase, Wait
 
-from tests.support.coordinator.agent import NOTHING, Checks, no_checks
-from tests.support.coordinator.records import CLUSTER
-from tests.support.coordinator.running import Running, serving
-from tests.support.coordinator.world import LONG, POLL_S, World
+from tests.support.coordinator.agent import NOTHING, Checks, install, no_checks, started
+from tests.support.coordinator.loopback import Loopback, serving
+from tests.support.coordinator.running import Running
+from tests.support.coordinator.running import serving as old_serving
+from tests.support.coordinator.world import POLL_S, World
 
 
 @pytest.fixture
 def directory(tmp_path: Path) -> Path:
     return tmp_path
+
+
+@pytest.fixture
+async def loopback(tmp_path: Path) -> AsyncIterator[Loopback]:
+    """Yield a coordinator without a cluster, with real TLS and real time."""
+    async with serving(tmp_path) as served:
+        yield served
 
 
 @pytest.fixture
@@ -35,7 +40,7 @@ async def world(directory: Path) -> AsyncIterator[World]:
 
 @pytest.fixture
 async def running(directory: Path) -> AsyncIterator[Running]:
-    async with serving(directory) as served:
+    async with old_serving(directory) as served:
         yield served
 
 
@@ -52,8 +57,10 @@ def unknown_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(autouse=True)
-def short_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_polls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a waiting phase again soon, because simulated hosts and servers are ready at once. Timeouts do not change."""
+    if "simulate" in request.fixturenames:
+        return
     once = Executor._run_once
 
     async def sooner(executor: Executor, phase: Phase, end: float) -> Outcome:
@@ -66,17 +73,15 @@ def short_polls(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def agent(world: World, tmp_path: Path, agent_checks: Checks) -> AsyncIterator[Path]:
-    """Run a connected agent for cp-1, and yield the root directory of its host."""
-    world.coordinator.records.put_cluster(CLUSTER)
-    host, root = world.host("cp-1"), tmp_path / "root"
-    await host.enrol(await world.token("control-plane"))
-    assert host.identity is not None
-    host.identity.save(root / "var/lib/kubefort/identity")
-    files.write(root / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
-    agent = Agent(NOTHING, agent_checks, root)
-    running = asyncio.create_task(agent.run())
-    await world.until(lambda: not_converged(world.coordinator, "cp-1") is None)
-    yield root
-    agent._stop.set()
-    await within(LONG, asyncio.wait({running}))
+def coordinator_of_agent(request: pytest.FixtureRequest) -> Loopback | World:
+    return request.getfixturevalue("world" if "world" in request.fixturenames else "loopback")
+
+
+@pytest.fixture
+async def agent(coordinator_of_agent: Loopback, tmp_path: Path, agent_checks: Checks) -> AsyncIterator[Path]:
+    """Run a real agent for cp-1 that is connected to `loopback`, and yield the root directory of its host."""
+    loopback, root = coordinator_of_agent, tmp_path / "root"
+    await install(loopback, root, "cp-1", "control-plane")
+    async with started(Agent(NOTHING, agent_checks, root)):
+        await loopback.until(lambda: not_converged(loopback.coordinator, "cp-1") is None)
+        yield root

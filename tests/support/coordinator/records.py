@@ -6,23 +6,23 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 
-from tests.support.coordinator.world import Host, World
+from tests.support.coordinator.loopback import Loopback, Machine
 
 CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
 
 
-async def node(world: World, name: str = "w-1") -> Host:
+async def node(loopback: Loopback, name: str = "w-1") -> Machine:
     """Return a worker that has already joined the cluster."""
-    world.coordinator.records.put_cluster(CLUSTER)
-    world.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
-    host = world.host(name)
-    id = (await host.enrol(await world.token("worker"))).operation_id
-    world.server.runner.abort(id)
-    world.coordinator.publisher.update_host(name, stage="node", joined=True, labels={"disk": "ssd"})
+    loopback.coordinator.records.put_cluster(CLUSTER)
+    loopback.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
+    host = loopback.host(name)
+    id = (await host.enrol(await loopback.token("worker"))).operation_id
+    loopback.server.runner.abort(id)
+    loopback.coordinator.publisher.update_host(name, stage="node", joined=True, labels={"disk": "ssd"})
     return host
 
 
-async def seen(world: World) -> Overview:
-    async with world.control() as stub:
+async def seen(loopback: Loopback) -> Overview:
+    async with loopback.control() as stub:
         answer = await stub.GetOverview(control_pb2.GetOverviewRequest())
     return document.decode(answer.overview, Overview, "overview")

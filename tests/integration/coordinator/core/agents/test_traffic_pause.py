@@ -9,12 +9,12 @@ from kubefort.system.retry import within
 from kubefort_agent.system.network import loopback_delay
 from kubefort_coordinator.core.agents import traffic_pause
 
-from tests.support.coordinator.world import LONG, World
+from tests.support.coordinator.loopback import LONG, Loopback
 
 
 @pytest.mark.usefixtures("agent")
 async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    loopback: Loopback, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: asyncio.Queue[str] = asyncio.Queue()
 
@@ -26,12 +26,12 @@ async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
 
     monkeypatch.setattr(loopback_delay, "held", held)
     monkeypatch.setattr(traffic_pause, "RESPONSE_TIMEOUT_S", LONG)
-    async with world.coordinator.questions.holds.pause(["cp-1"]):
+    async with loopback.coordinator.questions.holds.pause(["cp-1"]):
         done.put_nowait("hand over")
     assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]
 
 
-async def test_pause_proceeds_without_unresponsive_host(world: World) -> None:
-    async with world.coordinator.questions.holds.pause(["cp-1"]):
-        assert len(world.coordinator.questions.holds.pending("cp-1")) == 1
-    assert world.coordinator.questions.holds.pending("cp-1") == []
+async def test_pause_proceeds_without_unresponsive_host(loopback: Loopback) -> None:
+    async with loopback.coordinator.questions.holds.pause(["cp-1"]):
+        assert len(loopback.coordinator.questions.holds.pending("cp-1")) == 1
+    assert loopback.coordinator.questions.holds.pending("cp-1") == []
