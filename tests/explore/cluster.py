@@ -10,6 +10,7 @@ import contextlib
 import inspect
 import json
 import shlex
+import tempfile
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,7 @@ from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.engine.runner import Runner
 
 from tests.explore import rest
+from tests.explore.bundles import bundle
 from tests.explore.etcd import Raft
 from tests.explore.host import Host
 from tests.explore.kubernetes import Api
@@ -269,6 +271,14 @@ class SimulatedCluster:
         id = self.operation(kind_or_id).id
         self.call("AbortOperation", id=id)
         return self.finish(id)
+
+    def add_bundle(self, version: str, etcd: str = "3.6.13", containerd: str = "") -> Path:
+        """Store a bundle that hosts can run, without the checks of `kfctl bundle add`. Return its source directory."""
+        source = bundle(Path(tempfile.mkdtemp(dir=self.directory)), version, etcd=etcd, containerd=containerd)
+        self.coordinator.bundles.add(source)
+        self.simulation.etcd_versions[version] = etcd
+        self.simulation.releases |= {file.sha256: version for file in self.coordinator.bundles.artifacts(version)}
+        return source
 
     # Hosts and faults
 

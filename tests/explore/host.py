@@ -156,7 +156,8 @@ class Host:
     def kubelet(self, now: float) -> Kubelet:
         version = self.running[KUBELET].release if KUBELET in self.running else ""
         silent_s = None if self.heard is None else now - self.heard
-        return Kubelet(version, self.boot_id, self.address, silent_s, starts_pods=not self.has_file_with(BAD_CNI))
+        address = self.applied.node.address if self.applied else self.address
+        return Kubelet(version, self.boot_id, address, silent_s, starts_pods=not self.has_file_with(BAD_CNI))
 
     def stop(self, component: str) -> None:
         if self.running.pop(component, None) and component == ETCD and self.member:
@@ -335,7 +336,7 @@ class Agent:
             status = replace(
                 serving(spec, holder=holder),
                 auth_key_ids=ids,
-                auth_send_key_id=spec.vip_send_key or ids[-1],
+                auth_send_key_id=spec.vip_send_key or (ids[-1] if ids else None),
                 health=HealthStatus(healthy=host.serves_api, reason="HTTP 200" if host.serves_api else "HTTP 500"),
             )
             self._vip = key, msgspec.to_builtins(status)

@@ -389,7 +389,11 @@ class Simulation:
         return [*filter(None, [self.state.apart]), *self.hosts]
 
     def machine(self, address: str) -> Host | None:
-        return next((each for each in self.machines if each.address == address), None)
+        """Return the machine whose main address this is, or else one that reports it as a further address."""
+        for machine in self.machines:
+            if machine.address == address:
+                return machine
+        return next((host for host in self.hosts if address in host.other_facts.get("addresses", ())), None)
 
     @property
     def _here(self) -> HostProcess:
