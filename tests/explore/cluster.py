@@ -238,8 +238,11 @@ class SimulatedCluster:
         fields = {name: document.encode(v) if isinstance(v, msgspec.Struct) else v for name, v in fields.items()}
         request = getattr(control_pb2 if stub_class is ControlServiceStub else fleet_pb2, f"{rpc}Request")(**fields)
 
+        process = HostProcess(self.simulation, caller if isinstance(caller, Host) else self.simulation.leader)
+
         async def call() -> Any:
-            stub = stub_class(self.simulation.channel(certificate, [self.simulation.leader.address], port))
+            addresses = [self.simulation.leader.address]
+            stub = stub_class(process.context().run(self.simulation.channel, certificate, addresses, port))
             started = getattr(stub, rpc)(request)
             return await started if inspect.isawaitable(started) else [response async for response in started]
 

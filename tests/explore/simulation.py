@@ -233,6 +233,7 @@ class Simulation:
             "time.thread_time": float,
             "kubefort.system.log.verbatim": len,
             "asyncio.run": self.loop.run_until_complete,
+            "asyncio.get_running_loop": lambda: self.loop,  # a test changes records between two runs of the loop
             "asyncio.run_coroutine_threadsafe": run_coroutine_inline,
             "asyncio.create_subprocess_exec": subprocesses.start,
             "asyncio.open_connection": self._open_connection,
