@@ -14,7 +14,17 @@ from kubefort.kubeadm.certificates import CA_COMMON_NAMES, CA_FILES
 from kubefort.model import document
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, NodeStatus, Pending
+from kubefort.model.hosts.status import (
+    BgpSession,
+    BgpStatus,
+    CertificateState,
+    Check,
+    Condition,
+    Facts,
+    NodeStatus,
+    Pending,
+)
+from kubefort.model.network.bgp import peers_of
 from kubefort.model.network.routes import RouteTable, decode_update, updated
 from kubefort.model.network.vip import HealthStatus
 from kubefort.pki.ca import key_id
@@ -288,6 +298,7 @@ class Agent:
             preflight=host.preflight,
             version=host.version or __version__,
             vip=self.vip_status(),
+            bgp=self.bgp_status(),
             certificates=host.certificates,
             boot_id=host.boot_id,
             reboot_required=host.reboot_required,
@@ -331,16 +342,28 @@ class Agent:
         if spec is None or not spec.vips or not spec.reaches("node"):
             return {}
         holder = self.simulation.vip_holder is host
-        if self._vip[0] != (key := (spec.vips, spec.vip_keys, spec.vip_send_key, holder, host.serves_api)):
+        key = (spec.vips, spec.vip_keys, spec.vip_send_key, spec.vip_auth, spec.vip_leaving, holder, host.serves_api)
+        if self._vip[0] != key:
             ids = tuple(each.id for each in spec.vip_keys)
+            signs = bool(ids) and spec.vip_auth != "receive-only"
             status = replace(
                 serving(spec, holder=holder),
+                auth_mode=spec.vip_auth if ids else "off",
                 auth_key_ids=ids,
-                auth_send_key_id=spec.vip_send_key or (ids[-1] if ids else None),
+                auth_send_key_id=(spec.vip_send_key or ids[-1]) if signs else None,
                 health=HealthStatus(healthy=host.serves_api, reason="HTTP 200" if host.serves_api else "HTTP 500"),
             )
             self._vip = key, msgspec.to_builtins(status)
         return self._vip[1]
+
+    def bgp_status(self) -> BgpStatus | None:
+        """Return the status of a host whose routers accept every session, or None if it has no peer."""
+        spec = self.host.applied
+        peers = peers_of(spec.cluster.bgp, spec.node) if spec and spec.reaches("node") else ()
+        if spec is None or not peers:
+            return None
+        announced = () if spec.vip_leaving else tuple(f"{vip.address}/32" for vip in spec.vips if vip.mode == "bgp")
+        return BgpStatus(tuple(BgpSession(peer.address, "established") for peer in peers), announced)
 
     # Reconciliation
 

@@ -272,7 +272,10 @@ class Api:
                 self._terminate(pod)
         present = [each["spec"].get("nodeName") for each in pods()]
         if is_daemon:
-            nodes = [each["metadata"]["name"] for each in self.all("nodes")]
+            nodes = [each["metadata"]["name"] for each in self.all("nodes") if not _excludes(template, each)]
+            for pod in pods():
+                if pod["spec"]["nodeName"] not in nodes:
+                    self._terminate(pod)
             wanted, missing = len(nodes), [{"nodeName": each} for each in nodes if each not in present]
         else:
             wanted = workload["spec"]["replicas"]
@@ -314,6 +317,15 @@ def _conflicts(old: Object, sent: Object) -> bool:
     """Return whether a request names another version of the object, or another object with its name."""
     expected = sent.get("preconditions") or sent.get("metadata") or {}
     return any(expected.get(key) not in (None, old["metadata"].get(key)) for key in ("uid", "resourceVersion"))
+
+
+def _excludes(template: Object, node: Object) -> bool:
+    """Return whether a pod template's affinity forbids a label that the node has. No other operator is simulated."""
+    affinity = template["spec"].get("affinity", {}).get("nodeAffinity", {})
+    terms = affinity.get("requiredDuringSchedulingIgnoredDuringExecution", {}).get("nodeSelectorTerms", ())
+    rules = [rule for term in terms for rule in term.get("matchExpressions", ())]
+    labels = node["metadata"].get("labels", {})
+    return any(rule["operator"] == "DoesNotExist" and rule["key"] in labels for rule in rules)
 
 
 def _is_pinned(found: Object) -> bool:
