@@ -4,7 +4,7 @@ import contextlib
 import pickle
 import shutil
 import tempfile
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -45,6 +45,7 @@ def simulate(
     releases: Mapping[str, str] = RELEASES,
     controllers: Collection[str] = (),
     features: Sequence[Feature] = FEATURES,
+    prepare: Callable[[SimulatedCluster], object] | None = None,
     **settings: Any,
 ) -> Iterator[SimulatedCluster]:
     """Yield a healthy cluster without applications. `simulate(0, 0)` has only a coordinator and its bundles.
@@ -54,11 +55,12 @@ def simulate(
         replicated: Each control-plane host runs a coordinator. Otherwise the only one has a machine of its own.
         releases: The bundles, as Kubernetes version → etcd version.
         controllers: Those that run, apart from "cordons" and "replicas". Others would undo what a test sets up.
+        prepare: Set-up that several tests share. It runs once, before the cluster is copied, and may leave no hooks.
         settings: The fields of Cluster that differ from those of `bootstrap_arguments`.
     """
     hosts = hosts or entries(control_planes, workers)
     always = ("cordons", "replicas") if replicated else ("cordons",)
-    shape = repr((hosts, replicated, releases, [type(feature) for feature in features], settings))
+    shape = repr((hosts, replicated, releases, [type(feature) for feature in features], prepare, settings))
     if shape not in _templates:
         template = tempfile.TemporaryDirectory(dir=IN_MEMORY)
         first = Host(hosts[0].name if hosts else "cp1", "192.0.2.1") if replicated else Host("coordinator", ADDRESS)
@@ -66,6 +68,10 @@ def simulate(
         set_up(Path(template.name), first)
         with _started(Path(template.name), state, releases, always, features) as cluster:
             _build(cluster, hosts, {"store": "auto", **settings} if replicated else settings)
+            if prepare is not None:
+                prepare(cluster)
+                cluster.settle()
+                state.now = cluster.now
         _templates[shape] = template, pickle.dumps(state)
 
     template, pickled = _templates[shape]
