@@ -100,10 +100,12 @@ WEB = {
         "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web"}]}},
     },
 }
-_dump = functools.lru_cache(64)(lambda pickled, dump=kubectl_yaml.dump: dump(pickle.loads(pickled)))
+_dump = functools.lru_cache(64)(
+    lambda pickled, dump=kubectl_yaml.dump, **options: dump(pickle.loads(pickled), **options)
+)
 SHORTCUTS: dict[str, Any] = {
     # These take most of the time, and decide nothing here.
-    "kubefort.config.kubectl_yaml.dump": lambda value: _dump(pickle.dumps(value)),
+    "kubefort.config.kubectl_yaml.dump": lambda value, **options: _dump(pickle.dumps(value), **options),
     "kubefort_coordinator.core.desired.credentials.VersionedCredentials.client_tls": lambda *_: ClientPems(
         b"", b"", b""
     ),
