@@ -105,6 +105,19 @@ class Loop(asyncio.AbstractEventLoop):
         self.run_until(task.done)
         return task.result()
 
+    def run[T](self, work: Awaitable[T]) -> T:
+        """Stand in for asyncio.run. A thread, which runs within its caller's task here, gets a loop of its own."""
+        if not self.is_running():
+            return self.run_until_complete(work)
+        caller = asyncio.current_task()
+        assert caller is not None
+        asyncio._leave_task(self, caller)
+        try:
+            return Loop(self.now).run_until_complete(work)  # type: ignore[abstract]  # it has no I/O
+        finally:
+            asyncio._set_running_loop(self)
+            asyncio._enter_task(self, caller)
+
     def run_for(self, seconds: float, until: Callable[[], bool] = bool) -> None:
         """Run for exactly this long, or until the condition is true."""
         end = self._limit = self.now + seconds

@@ -234,7 +234,7 @@ class Simulation:
             "time.monotonic": clock,
             "time.thread_time": float,
             "kubefort.system.log.verbatim": len,
-            "asyncio.run": self.loop.run_until_complete,
+            "asyncio.run": self.loop.run,
             "asyncio.get_running_loop": lambda: self.loop,  # a test changes records between two runs of the loop
             "asyncio.run_coroutine_threadsafe": run_coroutine_inline,
             "asyncio.create_subprocess_exec": subprocesses.start,
