@@ -3,6 +3,7 @@
 import ast
 import errno
 import os
+import re
 from collections.abc import Callable
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import pytest
 from kubefort.system import file_status, files
 from kubefort_coordinator.core.pki.keystore import Pki
 
-from tests.support.paths import REPOSITORY
+from tests.support.sources import parsed
 
 CHECKS = (file_status.exists, file_status.is_file, file_status.is_dir, file_status.is_symlink)
 TOO_LONG = "x" * 300
@@ -78,12 +79,12 @@ def test_a_ca_that_cannot_be_examined_is_not_replaced(tmp_path: Path) -> None:
 
 def test_the_product_does_not_ask_pathlib() -> None:
     methods = {check.__name__ for check in CHECKS}
+    suspect = re.compile(rf"(?<!\bfile_status)\.({'|'.join(methods)})\(")
     found = []
-    for part in ("agent", "coordinator", "proto/kubefort"):
-        for path in (REPOSITORY / part).rglob("*.py"):
-            for node in ast.walk(ast.parse(path.read_text())):
-                if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
-                    continue
-                if node.func.attr in methods and ast.unparse(node.func.value) not in ("file_status", "tunnel"):
-                    found.append(f"{path}:{node.lineno}")
+    for path, tree in parsed(("agent", "coordinator", "proto/kubefort"), only_if=suspect.search):
+        for node in ast.walk(tree):
+            if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
+                continue
+            if node.func.attr in methods and ast.unparse(node.func.value) not in ("file_status", "tunnel"):
+                found.append(f"{path}:{node.lineno}")
     assert found == [], "use kubefort.system.file_status"

@@ -67,7 +67,8 @@ TERMS = {
 }
 """A regular expression for whole words, in lower case → what to write instead."""
 
-PATTERN = re.compile(r"(?<![a-z])(?:" + "|".join(f"(?P<t{n}>{term})" for n, term in enumerate(TERMS)) + r")(?![a-z])")
+# Without a group for each term, the search is several times faster.
+PATTERN = re.compile(r"(?<![a-z])(?=[a-z])(?:" + "|".join(TERMS) + r")(?![a-z])")
 AREAS = {
     "agent": ("agent/**/*.py",),
     "coordinator": ("coordinator/kubefort_coordinator/**/*.py",),
@@ -82,13 +83,21 @@ CODE_OR_LINK = re.compile(r"```.*?```|`[^`]*`|\]\([^)]*\)|make gate", re.DOTALL)
 BARE_GATE = re.compile(r"(?<!health )(?<!feature )(?<![\w/-])gates?(?![\w/-])", re.IGNORECASE)
 
 
-def violations(line: str) -> list[str]:
-    """Return one description for each non-standard term in a line, also inside snake_case and CamelCase names."""
-    if ALLOW in line:
-        return []
-    words = re.sub(r"(?<=[a-z])(?=[A-Z])|_", " ", line).lower()
-    advice = list(TERMS.values())
-    return [f"{match[0]!r}: write {advice[int(str(match.lastgroup)[1:])]}" for match in PATTERN.finditer(words)]
+def violations(text: str) -> list[str]:
+    """Describe each non-standard term in a text, also inside snake_case and CamelCase names, after its line number."""
+    words = re.sub(r"([a-z])(?=[A-Z])", r"\1 ", text).replace("_", " ").lower()
+    lines = text.split("\n")
+    descriptions = []
+    for match in PATTERN.finditer(words):
+        index = words.count("\n", 0, match.start())
+        if ALLOW not in lines[index]:
+            advice = next(advice for term, advice in TERMS.items() if re.fullmatch(term, match[0]))
+            descriptions.append(f"{index + 1}: {match[0]!r}: write {advice}")
+    return descriptions
+
+
+def test_a_violation_names_its_line_unless_that_allows_it() -> None:
+    assert violations(f"a folder  # {ALLOW}\na folder") == ["2: 'folder': write directory"]
 
 
 @pytest.mark.parametrize("line", ["make the folder", "need_room(size)", "class GivenAuthority:", "cp1 is not well"])
@@ -134,10 +143,9 @@ def test_text_uses_standard_terms(area: str) -> None:
     paths = [path for pattern in AREAS[area] for path in sorted(ROOT.glob(pattern)) if path.is_file()]
     assert paths
     found = [
-        f"{path.relative_to(ROOT)}:{number}: {violation}"
+        f"{path.relative_to(ROOT)}:{violation}"
         for path in paths
         if not re.search(r"_pb2|^known_flags\.py$|^python\.txt$|\.pyc$", path.name) and path != Path(__file__).resolve()
-        for number, line in enumerate(path.read_text().splitlines(), 1)
-        for violation in violations(line)
+        for violation in violations(path.read_text())
     ]
     assert not found, "\n".join(found)

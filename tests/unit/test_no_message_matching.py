@@ -82,7 +82,9 @@ def strings(node: ast.AST, constants: Mapping[str, list[str]]) -> Iterator[str]:
 
 
 def is_message(node: ast.AST) -> bool:
-    return (isinstance(node, ast.Attribute) and node.attr in MESSAGE_FIELDS) or ast.unparse(node) == "str(error)"
+    if isinstance(node, ast.Attribute):
+        return node.attr in MESSAGE_FIELDS
+    return isinstance(node, ast.Call) and ast.unparse(node) == "str(error)"
 
 
 def matched_text(tree: ast.Module, imported: Mapping[str, list[str]]) -> Iterator[tuple[int, str]]:
@@ -97,9 +99,10 @@ def matched_text(tree: ast.Module, imported: Mapping[str, list[str]]) -> Iterato
             needles = operands = [node.value]
         else:
             continue
-        pattern = WORD if any(map(is_message, operands)) else TWO_WORDS
-        for needle in needles:
-            yield from ((node.lineno, text) for text in strings(needle, constants) if pattern.search(text))
+        texts = [text for needle in needles for text in strings(needle, constants)]
+        if texts:
+            pattern = WORD if any(map(is_message, operands)) else TWO_WORDS
+            yield from ((node.lineno, text) for text in texts if pattern.search(text))
 
 
 def test_product_code_does_not_match_message_text() -> None:

@@ -1,87 +1,116 @@
-"""Provide fake binaries that record their arguments, such as systemctl and ctr."""
+"""Provide fake binaries that record their arguments, such as systemctl and ctr.
 
-import json
-import stat
-import sys
+Each is a real file on PATH. It passes its arguments to the test's process and gets its result from there, which takes
+a tenth of the time of a new Python interpreter.
+"""
+
+import contextlib
+import shlex
+import socket
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Self
+
+# The request is the number of words and then the words, each ended by NUL. The reply is a shell script.
+_CLIENT = """\
+#!/bin/bash
+exec 3<>/dev/tcp/127.0.0.1/{port} || exit
+printf '%s\\0' $(($# + 1)) {name} "$@" >&3
+LC_ALL=C read -r -N 1000000000 reply <&3
+exec 3<&-
+eval "$reply"
+"""
+
+
+@dataclass(frozen=True)
+class Failure:
+    """The binary writes `message` to its standard error, and exits with `code`."""
+
+    message: str = ""
+    code: int = 1
+
+
+@dataclass(frozen=True)
+class Script:
+    """The binary runs this bash script with its arguments, for a test that needs the process itself."""
+
+    text: str
+
+
+type Reply = str | Failure | Script
+"""A string is the output of a binary that succeeds, without its last line break."""
+type Behavior = Callable[[list[str]], Reply]
 
 
 class FakeBinaries:
-    """Fake binaries on PATH. `add` creates one from Python code that can use `argv` and the `state` directory."""
+    """A context manager. Within it, the binaries in `directory` work, and `add` creates or replaces one."""
 
-    def __init__(self, directory: Path) -> None:
-        self.directory = directory / "bin"
-        self.state = directory / "state"
-        self.log = directory / "calls.jsonl"
-        for path in (self.directory, self.state):
-            path.mkdir()
+    def __init__(self, parent: Path) -> None:
+        self.directory = parent / "bin"
+        self.directory.mkdir()
+        self._behaviors: dict[str, Behavior] = {}
+        self._calls: list[tuple[str, list[str]]] = []
+        self._errors: list[Exception] = []
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._server = threading.Thread(target=self._accept, daemon=True)
 
-    def add(self, name: str, body: str = "") -> None:
-        script = self.directory / name
-        script.write_text(
-            f"#!{sys.executable} -S\n"
-            "import json, pathlib, sys\n"
-            "argv = sys.argv[1:]\n"
-            f"state = pathlib.Path({str(self.state)!r})\n"
-            f"with open({str(self.log)!r}, 'a') as log: log.write(json.dumps([{name!r}, *argv]) + '\\n')\n"
-            f"{body}\n"
-        )
-        script.chmod(script.stat().st_mode | stat.S_IXUSR)
+    def __enter__(self) -> Self:
+        self._server.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._listener.shutdown(socket.SHUT_RDWR)
+        self._server.join()
+        self._listener.close()
+        if self._errors:
+            raise ExceptionGroup("a fake binary has crashed", self._errors)
+
+    def add(self, name: str, behavior: Reply | Behavior = "") -> None:
+        """Create a binary that has a fixed reply, or whose reply is a function of its arguments."""
+        self._behaviors[name] = behavior if callable(behavior) else lambda _: behavior
+        client = self.directory / name
+        client.write_text(_CLIENT.format(port=self._listener.getsockname()[1], name=shlex.quote(name)))
+        client.chmod(0o755)
 
     def calls(self, name: str) -> list[list[str]]:
-        if not self.log.exists():
-            return []
-        rows = [json.loads(line) for line in self.log.read_text().splitlines()]
-        return [row[1:] for row in rows if row[0] == name]
+        """Return the arguments of each call of a binary."""
+        return [argv for called, argv in self._calls if called == name]
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):  # the listener is shut down
+            while True:
+                connection, _ = self._listener.accept()
+                threading.Thread(target=self._answer, args=(connection,), daemon=True).start()
+
+    def _answer(self, connection: socket.socket) -> None:
+        with connection, contextlib.suppress(ConnectionError):  # the product may kill the process at any time
+            name, *argv = _read_words(connection)
+            self._calls.append((name, argv))
+            try:
+                reply = self._behaviors[name](argv)
+            except Exception as error:  # noqa: BLE001 - `__exit__` raises it
+                self._errors.append(error)
+                reply = Failure(repr(error))
+            connection.sendall(_script_of(reply).encode())
 
 
-SYSTEMCTL = """
-command, names = argv[0], [a for a in argv[1:] if not a.startswith('-')]
-file = state / 'units.json'
-units = json.loads(file.read_text()) if file.exists() else {}
-if command == 'show':
-    for name in names:
-        unit = units.get(name)
-        print(f'Id={name}')
-        print(f"LoadState={'loaded' if unit else 'not-found'}")
-        print(f"ActiveState={unit['active'] if unit else 'inactive'}")
-        print(f"UnitFileState={unit['file'] if unit else ''}")
-        print('NeedDaemonReload=no')
-        print('DropInPaths=' + ''.join(each.read_text() for each in state.glob('drop-ins')))
-        print()
-elif command == 'list-units':
-    print('dev-zram0.swap loaded active active zram')
-else:
-    for name in names:
-        unit = units.setdefault(name, {'active': 'inactive', 'file': 'disabled'})
-        if command in ('start', 'restart'):
-            unit['active'] = 'active'
-        elif command == 'stop':
-            unit['active'] = 'inactive'
-        elif command == 'enable':
-            unit['file'] = 'enabled'
-        elif command == 'disable':
-            unit['file'] = 'disabled'
-    file.write_text(json.dumps(units))
-"""
+def _read_words(connection: socket.socket) -> list[str]:
+    received = b""
+    while chunk := connection.recv(65536):
+        received += chunk
+        words = received.split(b"\0")[:-1]
+        if words and len(words) > int(words[0]):
+            return [word.decode() for word in words[1:]]
+    raise ConnectionAbortedError
 
-CTR = """
-file = state / 'images.json'
-images = json.loads(file.read_text()) if file.exists() else {}
-words = argv[2:]
-if words[:3] == ['images', 'ls', '--quiet']:
-    print(*images)
-elif words[:2] == ['images', 'ls']:
-    print('REF TYPE DIGEST SIZE PLATFORMS LABELS')
-    for ref, labels in images.items():
-        print(f"{ref} application/vnd.oci sha256:0 1.0 MiB linux/amd64 {','.join(labels) or '-'}")
-elif words[:2] == ['images', 'import']:
-    images[pathlib.Path(words[-1]).read_text()] = ['io.cri-containerd.image=managed']
-elif words[:2] == ['images', 'label']:
-    removed = tuple(label for label in words[3:] if label.endswith('='))
-    images[words[2]] = [label for label in images[words[2]] + words[3:] if not label.startswith(removed)]
-elif words[:2] == ['images', 'rm']:
-    images.pop(words[-1])
-if words[1:2] != ['ls']:
-    file.write_text(json.dumps(images))
-"""
+
+def _script_of(reply: Reply) -> str:
+    if isinstance(reply, Script):
+        return reply.text
+    if isinstance(reply, Failure):
+        return f"printf %s {shlex.quote(reply.message)} >&2; exit {reply.code}"
+    if not reply:
+        return "exit 0"
+    return f"printf '%s\\n' {shlex.quote(reply)}"

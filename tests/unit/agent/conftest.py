@@ -1,31 +1,49 @@
 """Provide a host rooted in a temporary directory, and fake binaries that record their arguments."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 from kubefort_agent.system import Host
+from kubefort_agent.system.pki import PkiClient
 
-from tests.support.agent.binaries import CTR, SYSTEMCTL, FakeBinaries
-
-
-@pytest.fixture
-def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeBinaries:
-    fakes = FakeBinaries(tmp_path)
-    fakes.add("systemctl", SYSTEMCTL)
-    fakes.add("ctr", CTR)
-    for name in ("sync", "modprobe", "swapoff", "swapon", "umount"):
-        fakes.add(name)
-    monkeypatch.setenv("PATH", str(fakes.directory))
-    return fakes
+from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.commands import Ctr, Systemctl
 
 
 @pytest.fixture
-def host(tmp_path: Path, binaries: FakeBinaries) -> Host:
+def systemctl() -> Systemctl:
+    return Systemctl()
+
+
+@pytest.fixture
+def ctr() -> Ctr:
+    return Ctr()
+
+
+@pytest.fixture
+def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, systemctl: Systemctl, ctr: Ctr) -> Iterator[FakeBinaries]:
+    with FakeBinaries(tmp_path) as fakes:
+        fakes.add("systemctl", systemctl)
+        fakes.add("ctr", ctr)
+        for name in ("sync", "modprobe", "swapoff", "swapon", "umount"):
+            fakes.add(name)
+        monkeypatch.setenv("PATH", str(fakes.directory))
+        yield fakes
+
+
+@pytest.fixture(scope="session")
+def pki() -> PkiClient:
+    """One child process serves all hosts. It keeps nothing between two requests."""
+    return PkiClient()
+
+
+@pytest.fixture
+def host(tmp_path: Path, binaries: FakeBinaries, pki: PkiClient) -> Host:
     root = tmp_path / "root"
     for directory in ("etc", "var/lib/kubefort", "proc/sys/net/ipv4", "proc/net"):
         (root / directory).mkdir(parents=True)
-    return Host(root=root)
+    return Host(root=root, pki=pki)
 
 
 @pytest.fixture

@@ -3,14 +3,16 @@
 import ast
 import asyncio
 import errno
-from pathlib import Path
+import re
 
 import pytest
 import requests
 import urllib3
 from kubefort.errors import Unavailable, describe
 
-TOP = Path(__file__).parents[3]
+from tests.support.sources import parsed
+
+SUSPECT = re.compile(r"!r[}:]|\brepr\(|\{\w+ or |except[^:]*TimeoutError[^:]* as ")
 
 
 @pytest.mark.parametrize(
@@ -37,10 +39,10 @@ async def test_a_refused_connection_reads_the_same_from_every_library() -> None:
     assert {describe(each.value) for each in (plain, retried, wrapped)} == {"Connection refused"}
 
 
-def misuses(code: str) -> list[int]:
+def misuses(tree: ast.Module) -> list[int]:
     """Return the lines that take the repr of a caught exception, or print one that may be a timeout without text."""
     found = []
-    for handler in ast.walk(ast.parse(code)):
+    for handler in ast.walk(tree):
         if isinstance(handler, ast.ExceptHandler) and handler.name and handler.type:
             name = handler.name
             wrong = [f"{{{name}!r}}", f"repr({name})", f"{{{name} or "]  # an exception is always true
@@ -51,6 +53,13 @@ def misuses(code: str) -> list[int]:
 
 
 def test_product_code_describes_exceptions() -> None:
-    assert misuses("try: pass\nexcept OSError as error: print(f'failed: {error!r}')") == [2]
-    paths = [path for top in ("agent", "coordinator", "proto") for path in (TOP / top).rglob("*.py")]
-    assert [f"{path}:{line}" for path in paths for line in misuses(path.read_text())] == []
+    trees = parsed(("agent", "coordinator", "proto"), only_if=SUSPECT.search)
+    assert [f"{path}:{line}" for path, tree in trees for line in misuses(tree)] == []
+
+
+@pytest.mark.parametrize("text", ["{error!r}", "{repr(error)}", "{error or 0}", "{error}"])
+def test_a_misuse_is_found(text: str) -> None:
+    kind = "TimeoutError" if text == "{error}" else "OSError"
+    code = f"try: pass\nexcept {kind} as error: print(f'failed: {text}')"
+    assert SUSPECT.search(code)
+    assert misuses(ast.parse(code)) == [2]

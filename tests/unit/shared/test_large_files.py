@@ -72,13 +72,13 @@ def at_once(source: Path, target: Path) -> None:
 )
 def test_little_data_waits_for_a_sync(write: Callable[[Path, Path], None], tmp_path: Path) -> None:
     source, target, synced = tmp_path / "source", tmp_path / "target", list[os.stat_result]()
-    source.write_bytes(os.urandom(files.SYNC_BYTES * 5 // 2))
+    source.write_bytes(os.urandom(10 << 20))
     with mock.patch("os.fsync", lambda descriptor: synced.append(os.fstat(descriptor))):
         write(source, target)
     sizes = [each.st_size for each in synced if stat.S_ISREG(each.st_mode)]
     steps = [after - before for before, after in itertools.pairwise([0, *sizes, target.stat().st_size])]
     assert sum(steps) >= source.stat().st_size
-    assert max(steps) <= files.SYNC_BYTES + CHUNK
+    assert max(steps) <= (4 << 20) + CHUNK
     assert len(sizes) <= 3
 
 

@@ -2,11 +2,11 @@
 
 import ast
 import re
+from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from tests.support.paths import REPOSITORY
+from tests.support.sources import parsed
 
 HELPER_DIRECTORIES = {"support", "lab", "tools", "bench", "fuzz", "explore", "gate"}
 PRODUCT_PACKAGES = {"kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl"}
@@ -20,12 +20,11 @@ def is_collected(name: str) -> bool:
     return name.startswith("test_") or name == "conftest"
 
 
-@pytest.fixture(scope="module")
-def imports() -> Imports:
+def imports(directory: str, only_if: Callable[[str], object] = bool) -> Imports:
     """Return each importing file with the parts of an imported name: `from a.b import c` gives ["a", "b", "c"]."""
     found: Imports = []
-    for path in MODULES:
-        for node in ast.walk(ast.parse((REPOSITORY / path).read_text())):
+    for path, tree in parsed([directory], only_if):
+        for node in ast.walk(tree):
             if isinstance(node, ast.Import):
                 found += [(path, alias.name.split(".")) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
@@ -35,15 +34,16 @@ def imports() -> Imports:
     return found
 
 
-def test_no_module_imports_a_test_module_or_a_conftest(imports: Imports) -> None:
-    internal = [(path, name) for path, name in imports if name[0] == "tests"]
+def test_no_module_imports_a_test_module_or_a_conftest() -> None:
+    names_a_module = re.compile(r"(?<!def )\btest_|conftest").search
+    internal = [(path, name) for path, name in imports("tests", names_a_module) if name[0] == "tests"]
     assert internal
     violations = [f"{path}: {'.'.join(name)}" for path, name in internal if any(map(is_collected, name))]
     assert not violations, "Move shared helpers to tests/support, and shared fixtures to a conftest.py."
 
 
-def test_lab_imports_neither_the_product_nor_other_test_code(imports: Imports) -> None:
-    from_lab = [(path, name) for path, name in imports if path.parts[1] == "lab"]
+def test_lab_imports_neither_the_product_nor_other_test_code() -> None:
+    from_lab = imports("tests/lab")
     assert from_lab
     violations = [
         f"{path}: {'.'.join(name)}"

@@ -3,7 +3,6 @@ import struct
 import msgspec
 import pytest
 from kubefort.model.network.vip import VipAuth, VipFile, VipKey
-from kubefort_agent.vip import flow_messages
 from kubefort_agent.vip.auth import AuthError
 from kubefort_agent.vip.flow_messages import FLOWS, SUBSCRIBE, Codec, KnownFlows, Message
 
@@ -62,7 +61,7 @@ def test_lists_and_senders_are_bounded() -> None:
     known, full = KnownFlows(), flows(*range(96))
     for _ in range(2000):
         known.add(0.0, A, full)
-    assert flow_messages.MAX_LISTED < known.count() <= 2 * flow_messages.MAX_LISTED
+    assert 1 << 15 < known.count() <= 1 << 16
     for number in range(100):
         known.add(0.0, bytes([10, 0, 1, number]), flows(1000 + number))
     assert ports(known) == [1099, 1098, 1097, 1096]

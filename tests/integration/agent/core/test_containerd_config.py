@@ -24,7 +24,7 @@ from kubefort_agent.system import Host, facts
 from kubefort_agent.system.runtimes.containerd_config import CERTS, CONFIG, CRI, IMAGES, RUNTIME
 
 from tests.lab import archive
-from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
+from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.containerd import SUITES, RealContainerd
 from tests.support.agent.specs import make_cluster, make_spec
 from tests.support.servers.images import TAG, push
@@ -48,13 +48,8 @@ snapshotter = "native"
 
 
 @pytest.fixture(params=[pytest.param(each, marks=pytest.mark.slow if each == "1.6" else ()) for each in SUITES])
-def containerd(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RealContainerd:
-    fakes = FakeBinaries(tmp_path)
-    fakes.add("systemctl", SYSTEMCTL)
-    fakes.add("sync")
-    real = RealContainerd(Host(tmp_path / "root"), fakes.directory, request.param)
-    monkeypatch.setenv("PATH", f"{fakes.directory}:{os.environ['PATH']}")
-    return real
+def containerd(request: pytest.FixtureRequest, tmp_path: Path, binaries: FakeBinaries) -> RealContainerd:
+    return RealContainerd(Host(tmp_path / "root"), binaries.directory, request.param)
 
 
 def place(host: Host, path: str, text: str) -> Path:

@@ -17,7 +17,7 @@ from kubefort.system import files, paths
 from kubefort_agent.core.resources.kubectl import ADMIN, KubectlConfig
 from kubefort_agent.system import Host
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries
 
 
 def render(cluster: str, server: str, ca: str, certificate: str, key: str) -> str:
@@ -32,10 +32,10 @@ OTHER = render("kubernetes", "https://other:6443", "other CA", "other certificat
 
 
 @pytest.fixture
-def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeBinaries:
-    fakes = FakeBinaries(tmp_path)
-    monkeypatch.setenv("PATH", str(fakes.directory))
-    return fakes
+def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeBinaries]:
+    with FakeBinaries(tmp_path) as fakes:
+        monkeypatch.setenv("PATH", str(fakes.directory))
+        yield fakes
 
 
 @pytest.fixture
@@ -162,6 +162,6 @@ async def test_former_administrator_gets_no_new_certificate(host: Host, config: 
     await issue(host, "1")
     await add(host)
     before = config.read_text()
-    binaries.add("sudo", "sys.exit(1)")
+    binaries.add("sudo", Failure())
     await issue(host, "2")
     assert config.read_text() == before

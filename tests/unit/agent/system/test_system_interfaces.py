@@ -22,7 +22,7 @@ from kubefort_agent.system.child_process import Child
 from kubefort_agent.system.network import firewall
 from kubefort_agent.system.runtimes import installations
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries
 from tests.support.agent.processes import meminfo
 from tests.support.waiting import until
 
@@ -30,7 +30,7 @@ Place = Callable[[str, str], Path]
 
 
 async def test_facts_of_cgroup_v2_host(host: Host, place: Place, binaries: FakeBinaries) -> None:
-    binaries.add("containerd", "print('containerd github.com/containerd/containerd v1.7.24 abc')")
+    binaries.add("containerd", "containerd github.com/containerd/containerd v1.7.24 abc")
     place("/sys/fs/cgroup/cgroup.controllers", "cpu memory")
     host.path("/run/systemd/system").mkdir(parents=True)
     place("/etc/os-release", "ID=ubuntu\nID_LIKE=debian\n")
@@ -74,7 +74,7 @@ async def test_tools_decide_the_family_of_an_unlisted_distribution(
 
 
 async def test_gather_fails_if_containerd_version_command_fails(host: Host, binaries: FakeBinaries) -> None:
-    binaries.add("containerd", "sys.exit('the disk is busy')")
+    binaries.add("containerd", Failure("the disk is busy"))
     with pytest.raises(KubefortError, match="the disk is busy"):
         await facts.gather(host.root)
 
@@ -123,7 +123,7 @@ async def test_masquerade_excludes_pod_to_pod_traffic(binaries: FakeBinaries) ->
     chains = firewall.rules(*subnets)["iptables"]
     rules = [rule for chain in chains.values() for rule in chain]
     rules += ["-A POSTROUTING -j KUBEFORT-POSTROUTING", "-A FORWARD -j KUBEFORT-FORWARD"]
-    binaries.add("iptables", f"for rule in {rules!r}:\n    if rule.split()[1] == argv[-1]: print(rule)")
+    binaries.add("iptables", lambda argv: "\n".join(rule for rule in rules if rule.split()[1] == argv[-1]))
     assert await firewall.difference(*subnets) == ()
 
 

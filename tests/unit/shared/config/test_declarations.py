@@ -2,8 +2,8 @@
 
 import ast
 import json
+import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -12,10 +12,8 @@ from kubefort.config.validation import COMPONENTS
 from kubefort.model.document import Document
 from kubefort.model.settings.cluster import SETTINGS, Cluster
 
-ROOT = Path(__file__).resolve().parents[4]
-SOURCES = [
-    path for name in ("agent", "coordinator", "proto/kubefort", "packaging") for path in (ROOT / name).rglob("*.py")
-]
+from tests.support.sources import parsed
+
 NAMES = {name for each in msgspec.structs.fields(Cluster) for name in (each.name, each.encode_name)}
 
 TRANSLATES_FROM_KUBEADM = "coordinator/kfctl/actions/adoption/adopt_config.py"
@@ -23,16 +21,21 @@ OUTLINES_SECRET_SETTINGS = "proto/kubefort/redaction/settings.py"
 DATES_THE_DEFAULTS = "proto/kubefort/model/settings/defaults.py"
 
 
-def listed(source: str) -> Iterator[set[object]]:
+def quotes_many_settings(source: str) -> bool:
+    return len(NAMES.intersection(re.findall(r'"(\w+)"', source))) > 3
+
+
+def listed(tree: ast.Module) -> Iterator[set[object]]:
     """Yield the settings that each literal set, tuple, list or dict names."""
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(tree):
         if isinstance(node, ast.Set | ast.Tuple | ast.List | ast.Dict):
             items = node.keys if isinstance(node, ast.Dict) else node.elts
             yield {each.value for each in items if isinstance(each, ast.Constant) and each.value in NAMES}
 
 
 def test_no_other_module_keeps_a_list_of_settings() -> None:
-    lists = {str(path.relative_to(ROOT)) for path in SOURCES if any(len(each) > 3 for each in listed(path.read_text()))}
+    trees = parsed(("agent", "coordinator", "proto/kubefort", "packaging"), only_if=quotes_many_settings)
+    lists = {str(path) for path, tree in trees if any(len(names) > 3 for names in listed(tree))}
     assert lists == {TRANSLATES_FROM_KUBEADM, OUTLINES_SECRET_SETTINGS, DATES_THE_DEFAULTS}
 
 

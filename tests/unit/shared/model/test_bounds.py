@@ -83,14 +83,14 @@ def test_field_without_a_limit_is_bounded() -> None:
 
     free: dict[str, object] = {EVIL: [1e300, -1e300, 10**30, {"deep": EVIL * 1000}]}
     found = bounds.bounded(Newer((EVIL * 100,) * 100, free), 1 << 20, "report")
-    assert len(found.texts) == bounds.Limit().items
+    assert len(found.texts) == bounds.Limit().items < 100
     for leaf in leaves(msgspec.to_builtins(found)):
         if isinstance(leaf, str):
             assert leaf.isprintable()
-            assert len(leaf) <= bounds.Limit().text
+            assert len(leaf) <= bounds.Limit().text < len(EVIL * 100)
         else:
             assert isinstance(leaf, (int, float))
-            assert abs(leaf) <= bounds.MAX_INTEGER
+            assert abs(leaf) <= 1 << 53  # a double holds it exactly
             assert isinstance(leaf, int) or time.localtime(leaf)
 
 

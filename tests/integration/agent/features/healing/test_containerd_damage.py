@@ -3,7 +3,6 @@
 import contextlib
 import gzip
 import json
-import os
 import shutil
 import subprocess
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -33,7 +32,8 @@ from kubefort_agent.system.runtimes.containerd_store import TASKS, ContainerdSto
 from kubefort_agent.wait_for_disks import wait
 
 from tests.lab import archive
-from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
+from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.commands import journalctl_of
 from tests.support.agent.containerd import RealContainerd
 from tests.support.agent.specs import make_spec
 from tests.support.servers import mirror
@@ -47,10 +47,6 @@ CONFIGURATION = f"""version = 2
 image_pull_with_sync_fs = true
 containerd.snapshotter = "native"
 registry.config_path = "{CERTS}"
-"""
-JOURNALCTL = """
-for line in (state / '../bin/containerd.log').read_text().splitlines():
-    print(json.dumps({'__CURSOR': '', '__REALTIME_TIMESTAMP': '0', 'MESSAGE': line, 'UNIT_RESULT': 'exit-code'}))
 """
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {
     "empty": lambda _: b"",
@@ -134,11 +130,10 @@ BASE = mirror.tarball({"base": BINARY})
 
 
 @pytest.fixture(params=[*slow("1.6", "1.7"), "2.1"])
-def node(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
-    fakes = FakeBinaries(tmp_path)
-    for name, body in (("systemctl", SYSTEMCTL), ("sync", ""), ("journalctl", JOURNALCTL)):
-        fakes.add(name, body)
-    monkeypatch.setenv("PATH", f"{fakes.directory}:{os.environ['PATH']}")
+def node(
+    request: pytest.FixtureRequest, tmp_path: Path, binaries: FakeBinaries, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Node]:
+    binaries.add("journalctl", journalctl_of(binaries.directory / "containerd.log"))
     monkeypatch.setattr(image_repair, "REMOVAL_ATTEMPTS", 2)
     host = Host(tmp_path / "root")
     host.source = CoordinatorClient(lambda: None, host.path(ARTIFACTS))
@@ -154,7 +149,7 @@ def node(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
             rootfs = {"type": "layers", "diff_ids": [f"sha256:{mirror.sha256(gzip.decompress(x))}" for x in layers]}
             config = {"os": "linux", "architecture": "amd64", "rootfs": rootfs, "config": {"Cmd": [f"/{name}"]}}
             mirror.push(url, f"library/{name}", "1", {"amd64": (json.dumps(config).encode(), layers)})
-        node = Node(RealContainerd(host, fakes.directory, request.param, loopback=True), pause, registry)
+        node = Node(RealContainerd(host, binaries.directory, request.param, loopback=True), pause, registry)
         node.write(CONFIG, CONFIGURATION)
         node.write(f"{CERTS}/docker.io/hosts.toml", f'server = "{url}"\n[host."{url}"]\n')
         yield node

@@ -1,7 +1,6 @@
 """Damage what a real Docker keeps on disk, and let the agent heal it. The daemon has a network namespace of its own."""
 
 import contextlib
-import os
 import shutil
 import subprocess
 import tempfile
@@ -21,16 +20,13 @@ from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import docker
 
 from tests.lab import archive, machine
-from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
+from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.commands import journalctl_of
 
 pytestmark = pytest.mark.slow
 
 REF = "example.org/etcd:1"
 STATE = DockerState((("kubefort-etcd", REF),))
-JOURNALCTL = """
-for line in (state / 'dockerd.log').read_text().splitlines():
-    print(json.dumps({'__CURSOR': '', '__REALTIME_TIMESTAMP': '0', 'MESSAGE': line, 'UNIT_RESULT': 'exit-code'}))
-"""
 
 
 class Daemon:
@@ -75,19 +71,18 @@ class Daemon:
 
 
 @pytest.fixture
-async def daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Daemon]:
+async def daemon(tmp_path: Path, binaries: FakeBinaries, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Daemon]:
     machine.install({"dockerd": "docker.io"})
-    fakes, host, run = FakeBinaries(tmp_path), Host(tmp_path / "root"), Path(tempfile.mkdtemp())  # a short socket path
-    for name, body in (("systemctl", SYSTEMCTL), ("sync", ""), ("journalctl", JOURNALCTL)):
-        fakes.add(name, body)
-    monkeypatch.setenv("PATH", f"{fakes.directory}:{os.environ['PATH']}")
+    host = Host(tmp_path / "root")
+    run = Path(tempfile.mkdtemp())  # a short socket path
+    binaries.add("journalctl", journalctl_of(tmp_path / "dockerd.log"))
     monkeypatch.setenv("DOCKER_HOST", f"unix://{run}/socket")
     host.source = CoordinatorClient(lambda: None, host.path(ARTIFACTS))
     host.path(ARTIFACTS).mkdir(parents=True)
     archive.write(archive.Image(REF, ["/etcd"], {"etcd": Path(__file__)}, {}), file := tmp_path / "etcd.tar")
     image = DockerImage(Artifact("image", "etcd", archive.sha256(file), file.stat().st_size, REF))
     file.rename(host.path(ARTIFACTS / image.artifact.sha256))
-    daemon = Daemon(host, image, fakes.state / "dockerd.log", run)
+    daemon = Daemon(host, image, tmp_path / "dockerd.log", run)
     with daemon.started():
         await daemon.converge()
         assert await STATE.damage(host) is None

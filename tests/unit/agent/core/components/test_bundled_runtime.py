@@ -37,7 +37,8 @@ from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.host import CoordinatorSource
 from kubefort_agent.system.runtimes.installations import InstalledParts
 
-from tests.support.agent.binaries import CTR, FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries, Reply
+from tests.support.agent.commands import Ctr
 from tests.support.agent.processes import process
 from tests.support.agent.reconciler import SPEC, Life, Wanted
 
@@ -100,7 +101,7 @@ def life(host: Host) -> Life:
 @pytest.fixture
 def install_packages(binaries: FakeBinaries, place: Place) -> Callable[..., None]:
     def install(version: str = "1.6.20") -> None:
-        binaries.add("containerd", f"print('containerd github.com/containerd/containerd {version}~ds1')")
+        binaries.add("containerd", f"containerd github.com/containerd/containerd {version}~ds1")
         binaries.add("runc")
         place("/usr/lib/systemd/system/containerd.service", "[Service]")
         for name in CNI_PLUGINS:
@@ -182,10 +183,12 @@ async def test_reset_keeps_data_of_other_software(life: Life, place: Place, when
     assert data.exists()
 
 
-async def test_reset_keeps_images_of_another_namespace(life: Life, place: Place, binaries: FakeBinaries) -> None:
+async def test_reset_keeps_images_of_another_namespace(
+    life: Life, place: Place, binaries: FakeBinaries, ctr: Ctr
+) -> None:
     assert await life.cycle(spec())
     data = place("/var/lib/containerd/io.containerd.content.v1.content/blobs/sha256/0", "layer")
-    binaries.add("ctr", f"if 'namespaces' in argv: print('default k8s.io')\n{CTR}")
+    binaries.add("ctr", lambda argv: "default k8s.io" if "namespaces" in argv else ctr(argv))
     assert await life.cycle(RESET)
     assert data.exists()
 
@@ -341,7 +344,7 @@ async def test_deleted_binaries_are_restored_and_the_data_stays(life: Life, host
 async def test_reset_does_not_wait_for_a_containerd_that_never_started(
     host: Host, binaries: FakeBinaries, install_packages: Any
 ) -> None:
-    binaries.add("ctr", "raise SystemExit(1)")
+    binaries.add("ctr", Failure())
     await RemoveImage(PAUSE.ref).run(host)
     install_packages()
     with pytest.raises(CommandFailed):
@@ -373,7 +376,7 @@ async def test_selinux_needs_a_container_policy(
     host: Host, place: Place, binaries: FakeBinaries, enforce: str, label: str, severities: list[str]
 ) -> None:
     place("/sys/fs/selinux/enforce", enforce)
-    binaries.add("matchpathcon", f"print('system_u:object_r:{label}:s0')" if label else "raise SystemExit(127)")
+    binaries.add("matchpathcon", f"system_u:object_r:{label}:s0" if label else Failure(code=127))
     assert await failed(host, spec()) == [("SELinux", each) for each in severities]
 
 
@@ -436,7 +439,7 @@ async def test_a_profile_from_before_the_upgrade_of_containerd_needs_a_reboot(
     host: Host, binaries: FakeBinaries
 ) -> None:
     def install(version: str) -> None:
-        binaries.add("containerd", f"print('containerd v{version} abc')")
+        binaries.add("containerd", f"containerd v{version} abc")
 
     async def hints(version: str) -> list[str]:
         checks = await in_force.REPEATED["AppArmor"](host, spec(source="bundle", containerd=version))
@@ -457,13 +460,13 @@ async def test_a_profile_from_before_the_upgrade_of_containerd_needs_a_reboot(
 
 
 @pytest.mark.parametrize(
-    ("script", "version"),
-    [("print('runc version 1.1.15+ds1')", "1.1.15"), ("print('crun version 1.14.1')", ""), ("raise SystemExit(1)", "")],
+    ("reply", "version"),
+    [("runc version 1.1.15+ds1", "1.1.15"), ("crun version 1.14.1", ""), (Failure(), "")],
 )
 async def test_the_hosts_own_runc_is_reported(
-    host: Host, life: Life, binaries: FakeBinaries, script: str, version: str
+    host: Host, life: Life, binaries: FakeBinaries, reply: Reply, version: str
 ) -> None:
-    binaries.add("runc", script)
+    binaries.add("runc", reply)
     await RuntimeWatcher(Scope(host, life.report, lambda: None)).check_and_report()
     assert life.report.status().runtime == RuntimeStatus(own_runc=version)
 

@@ -9,7 +9,7 @@ from kubefort_agent.core.components.self_upgrade import INSTALLER
 from kubefort_agent.core.resources.packages import SelfUpgradeResult
 from kubefort_agent.system import Host
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries, Reply
 
 
 @pytest.mark.parametrize("kind", ["deb", "rpm"])
@@ -28,9 +28,11 @@ from tests.support.agent.binaries import FakeBinaries
 async def test_installer_rolls_back_from_every_state_unless_stopped(
     host: Host, binaries: FakeBinaries, kind: str, state: str, fault: str, installs: list[str], why: str
 ) -> None:
-    result = f"sys.exit({fault == 'fails'} and argv[-1].startswith('new'))"
-    binaries.add("dpkg", result)
-    binaries.add("rpm", result)
+    def install(argv: list[str]) -> Reply:
+        return Failure() if fault == "fails" and argv[-1].startswith("new") else ""
+
+    binaries.add("dpkg", install)
+    binaries.add("rpm", install)
     name = "kubefort_1_amd64.deb" if kind == "deb" else "kubefort-1-1.x86_64.rpm"
     for directory in ("new", "former"):
         (host.root / directory).mkdir()

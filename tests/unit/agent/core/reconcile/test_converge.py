@@ -23,7 +23,7 @@ from kubefort_agent.features.service_addresses import withdrawal
 from kubefort_agent.features.virtual_ip import handover
 from kubefort_agent.system import Host
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries
 from tests.support.agent.reconciler import SPEC, Broken, Eager, Life, Wanted, file, stage
 
 
@@ -392,8 +392,8 @@ async def test_unused_artifacts_are_pruned(host: Host) -> None:
 
 
 async def test_failed_package_install_is_reported_with_its_own_reason(host: Host, binaries: FakeBinaries) -> None:
-    binaries.add("dpkg-query", "print('installed containerd 1.7')")
-    binaries.add("systemd-run", "sys.exit(100)")
+    binaries.add("dpkg-query", "installed containerd 1.7")
+    binaries.add("systemd-run", Failure(code=100))
     life = Life(host, Wanted(PackageVersion(("containerd",), "2.1", "debian")))
     assert not await life.cycle(SPEC)
     assert pending_reasons(life.report)[0] == ("package containerd", reasons.PACKAGE_INSTALL_FAILED)

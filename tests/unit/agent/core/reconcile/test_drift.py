@@ -1,11 +1,9 @@
 """Real resources repair each kind of drift within their deadline and report the diff."""
 
-import json
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -24,8 +22,8 @@ from kubefort_agent.core.resources.sysctl import Sysctl
 from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import Host
 
-from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, Signer
+from tests.support.agent.commands import Systemctl
 from tests.support.agent.kernel_routes import FakeRoutes
 from tests.support.agent.reconciler import SPEC, Eager, Life, Wanted, file
 
@@ -42,27 +40,24 @@ PAUSE = Artifact("image", "pause", "d", 1, "registry.k8s.io/pause:3.10")
 class Case:
     name: str
     resources: tuple[Resource, ...]
-    tamper: Callable[[Host, FakeBinaries], Awaitable[None] | None]
+    tamper: Callable[[Host, Systemctl], Awaitable[None] | None]
     diffs: dict[str, str]
     seconds: float = SOON
 
 
-def systemd(change: Callable[[dict[str, dict[str, str]]], Any]) -> Callable[[Host, FakeBinaries], None]:
-    """Return a function that changes the units of the fake systemctl."""
+def change_unit(**state: str) -> Callable[[Host, Systemctl], None]:
+    """Return a function that changes the kubelet's unit."""
 
-    def tamper(host: Host, binaries: FakeBinaries) -> None:
-        file = binaries.state / "units.json"
-        units = json.loads(file.read_text())
-        change(units)
-        file.write_text(json.dumps(units))
+    def tamper(host: Host, systemctl: Systemctl) -> None:
+        systemctl.units[UNIT.name] = replace(systemctl.units[UNIT.name], **state)
 
     return tamper
 
 
-def edit(path: str | Path, text: str | None) -> Callable[[Host, FakeBinaries], None]:
+def edit(path: str | Path, text: str | None) -> Callable[[Host, Systemctl], None]:
     """Return a function that writes a file of the host, or deletes it if `text` is None."""
 
-    def tamper(host: Host, binaries: FakeBinaries) -> None:
+    def tamper(host: Host, systemctl: Systemctl) -> None:
         place = host.path(path)
         place.unlink() if text is None else place.write_text(text)
 
@@ -72,7 +67,7 @@ def edit(path: str | Path, text: str | None) -> Callable[[Host, FakeBinaries], N
 RECORDS = f"/var/lib/containerd/{CONTAINERD_RECORDS}"
 
 
-async def removed_image(host: Host, binaries: FakeBinaries) -> None:
+async def removed_image(host: Host, systemctl: Systemctl) -> None:
     """Remove the image and, like containerd, write to the metadata database."""
     await host.containerd.remove_image(PAUSE.ref)
     host.path(RECORDS).write_text("fewer images")
@@ -89,13 +84,13 @@ CASES = (
     Case(
         "stopped unit",
         (UNIT,),
-        systemd(lambda units: units["kubelet.service"].update(active="inactive")),
+        change_unit(active="inactive"),
         {UNIT.key: "kubelet.service: is inactive, expected active"},
     ),
     Case(
         "disabled unit",
         (UNIT,),
-        systemd(lambda units: units["kubelet.service"].update(file="disabled")),
+        change_unit(file="disabled"),
         {UNIT.key: "kubelet.service: is disabled, expected enabled"},
     ),
     Case(
@@ -107,7 +102,7 @@ CASES = (
     Case(
         "chmod on a key",
         (CertificateFiles(CLIENT, "ECDSA-P256"),),
-        lambda host, binaries: host.path("/etc/kubernetes/pki/front.key").chmod(0o644),
+        lambda host, _: host.path("/etc/kubernetes/pki/front.key").chmod(0o644),
         {"certificate front": "/etc/kubernetes/pki/front.key: mode is 0644, expected 0600"},
     ),
     Case(
@@ -151,7 +146,7 @@ CASES = (
     Case(
         "removed image, containerd's records elsewhere",
         (Image(PAUSE),),
-        lambda host, binaries: host.containerd.remove_image(PAUSE.ref),
+        lambda host, _: host.containerd.remove_image(PAUSE.ref),
         {f"image {PAUSE.ref}": f"image {PAUSE.ref}: is missing"},
         LATER,
     ),
@@ -195,7 +190,7 @@ def ready(host: Host, tmp_path: Path) -> Host:
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 async def test_drift_is_repaired_in_time_and_reported(
     ready: Host,
-    binaries: FakeBinaries,
+    systemctl: Systemctl,
     place: Callable[[str, str], Path],
     case: Case,
     monkeypatch: pytest.MonkeyPatch,
@@ -208,7 +203,7 @@ async def test_drift_is_repaired_in_time_and_reported(
     life = Life(ready, Wanted(*case.resources))
     assert await life.cycle(SPEC)
     life.report.events.clear()
-    done = case.tamper(ready, binaries)
+    done = case.tamper(ready, systemctl)
     if done is not None:
         await done
     passed = case.seconds

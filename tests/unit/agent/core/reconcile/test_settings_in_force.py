@@ -1,10 +1,10 @@
 """`sysctls`, `kernelModules` and the system's files from `files` take effect, and can be taken back."""
 
-import json
 import os
 import shutil
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -27,7 +27,8 @@ from kubefort_agent.features.preflight import machine
 from kubefort_agent.system import Host, kernel
 from kubefort_agent.system.facts import HostFacts
 
-from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries, Reply
+from tests.support.agent.commands import FakeUnit, Systemctl
 from tests.support.agent.reconciler import Life, Wanted, stage
 from tests.support.agent.specs import W1, make_spec
 
@@ -38,20 +39,27 @@ COMPANY = HostFile("/etc/sysctl.d/90-company.conf", content="vm.swappiness = 1\n
 DROP_IN = HostFile("/etc/systemd/system/containerd.service.d/a.conf", content="[Service]\nExecStartPre=/missing\n")
 CONTAINERD = "containerd.service"
 
-# Like systemd, this keeps a drop-in until it is reloaded, and refuses to start a failed unit until it is reset.
-SYSTEMD_WITH_DROP_IN = """
-import os
-loaded, limit = state / 'loaded', state / 'start-limit'
-if argv[0] == 'daemon-reload':
-    if (state / 'reload-fails').exists():
-        sys.exit(1)
-    loaded.write_text('yes' if os.path.exists(DROP_IN) else '')
-elif argv[0] == 'reset-failed':
-    limit.unlink(missing_ok=True)
-elif argv[0] == 'start' and (limit.exists() or loaded.exists() and loaded.read_text()):
-    limit.touch()
-    sys.exit(1)
-"""
+
+@dataclass(kw_only=True)
+class SystemctlWithDropIn(Systemctl):
+    """Like systemd, this keeps a drop-in until it is reloaded, and refuses to start a failed unit until it is reset."""
+
+    drop_in: Path
+    is_loaded: bool = False
+    reload_fails: bool = False
+    has_hit_start_limit: bool = False
+
+    def __call__(self, argv: list[str]) -> Reply:
+        if argv[0] == "daemon-reload":
+            if self.reload_fails:
+                return Failure()
+            self.is_loaded = self.drop_in.exists()
+        elif argv[0] == "reset-failed":
+            self.has_hit_start_limit = False
+        elif argv[0] == "start" and (self.has_hit_start_limit or self.is_loaded):
+            self.has_hit_start_limit = True
+            return Failure()
+        return super().__call__(argv)
 
 
 class SystemResources(Wanted):
@@ -67,10 +75,10 @@ class SystemResources(Wanted):
 class Node:
     """A host with a running agent, which can reboot."""
 
-    def __init__(self, host: Host, place: Place, binaries: FakeBinaries) -> None:
+    def __init__(self, host: Host, place: Place, systemctl: SystemctlWithDropIn) -> None:
         self.host = host
         self._place = place
-        self._binaries = binaries
+        self.systemctl = systemctl
         self._generation = 0
         self._boots = 0
         self.boot()
@@ -90,9 +98,7 @@ class Node:
             self._place(f"/proc/sys/{name}", "0")
         self._place("/proc/sys/vm/swappiness", "60")
         self._place("/proc/sys/vm/max_map_count", "65530")
-        (self._binaries.state / "units.json").write_text(
-            json.dumps({CONTAINERD: {"active": containerd, "file": "enabled"}})
-        )
+        self.systemctl.units = {CONTAINERD: FakeUnit(containerd, "enabled")}
         if containerd == "active":
             self.start_containerd(f"run-{self._boots}")
         self.restart_agent()
@@ -122,16 +128,16 @@ class Node:
 
 @pytest.fixture
 def node(host: Host, place: Place, binaries: FakeBinaries) -> Node:
-    binaries.add("systemctl", f"DROP_IN = {str(host.path(DROP_IN.path))!r}{SYSTEMD_WITH_DROP_IN}{SYSTEMCTL}")
-    binaries.add(
-        "modprobe",
-        f"root = pathlib.Path({str(host.root)!r})\n"
-        "if argv[-1] == 'missing': sys.exit(1)\n"
-        "if argv[-1] == 'nvme_tcp':\n"
-        "    (root / 'sys/module/nvme_tcp').mkdir()\n"
-        "    (root / 'proc/sys/vm/nvme').write_text('5')",
-    )
-    return Node(host, place, binaries)
+    def modprobe(argv: list[str]) -> Reply:
+        if argv[-1] == "nvme_tcp":
+            host.path("/sys/module/nvme_tcp").mkdir()
+            place("/proc/sys/vm/nvme", "5")
+        return Failure() if argv[-1] == "missing" else ""
+
+    systemctl = SystemctlWithDropIn(drop_in=host.path(DROP_IN.path))
+    binaries.add("systemctl", systemctl)
+    binaries.add("modprobe", modprobe)
+    return Node(host, place, systemctl)
 
 
 async def test_a_parameter_is_set_repaired_and_gets_its_first_value_back(node: Node, place: Place) -> None:
@@ -249,9 +255,7 @@ async def test_a_drop_in_requires_a_reboot_until_its_unit_restarts(node: Node, b
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-async def test_the_old_settings_repair_a_bad_drop_in_after_a_power_cut(
-    node: Node, binaries: FakeBinaries, is_interrupted: bool
-) -> None:
+async def test_the_old_settings_repair_a_bad_drop_in_after_a_power_cut(node: Node, is_interrupted: bool) -> None:
     assert await node.apply(files=(DROP_IN,))
     node.boot(containerd="failed")
     assert not await node.life.cycle()
@@ -261,10 +265,10 @@ async def test_the_old_settings_repair_a_bad_drop_in_after_a_power_cut(
     assert (warning.name, warning.parameter) == (findings.UNIT_FILE_FAILING.id, DROP_IN.path)
 
     if is_interrupted:  # between the removal and the reload
-        (binaries.state / "reload-fails").touch()
+        node.systemctl.reload_fails = True
         assert not await node.apply()
         assert not node.host.path(DROP_IN.path).exists()
-        (binaries.state / "reload-fails").unlink()
+        node.systemctl.reload_fails = False
         node.restart_agent()
         assert await node.life.cycle()
     else:
@@ -275,19 +279,20 @@ async def test_the_old_settings_repair_a_bad_drop_in_after_a_power_cut(
     assert await node.reboot_reasons() == ()
 
 
-async def test_a_reload_that_is_interrupted_after_the_write_is_repeated(node: Node, binaries: FakeBinaries) -> None:
-    (binaries.state / "reload-fails").touch()
+async def test_a_reload_that_is_interrupted_after_the_write_is_repeated(node: Node) -> None:
+    node.systemctl.reload_fails = True
     assert not await node.apply(files=(DROP_IN,))
-    (binaries.state / "reload-fails").unlink()
+    node.systemctl.reload_fails = False
     node.restart_agent()
     assert await node.life.cycle()
-    assert (binaries.state / "loaded").read_text() == "yes"
+    assert node.systemctl.is_loaded
 
 
-async def test_a_drop_in_that_the_last_release_wrote_is_unloaded_too(node: Node, binaries: FakeBinaries) -> None:
+async def test_a_drop_in_that_the_last_release_wrote_is_unloaded_too(node: Node) -> None:
     node.life.wanted = Wanted(OperatorFile(Path(DROP_IN.path), (DROP_IN.content or "",)))
     assert await node.apply()
     node.restart_agent()
     assert await node.apply(files=(DROP_IN,))
+    assert node.systemctl.is_loaded
     assert await node.apply()
-    assert (binaries.state / "loaded").read_text() == ""
+    assert not node.systemctl.is_loaded

@@ -1,5 +1,4 @@
 import hashlib
-import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,6 +15,7 @@ from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes.containerd import full_reference
 
 from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.commands import Ctr, FakeUnit, Systemctl
 from tests.support.agent.processes import process
 
 Place = Callable[[str, str], Path]
@@ -152,9 +152,9 @@ async def test_undo_removes_imported_image(host: Host) -> None:
     assert await host.containerd.images() == {}
 
 
-async def test_undo_only_unpins_an_image_that_the_host_had_before(host: Host, binaries: FakeBinaries) -> None:
+async def test_undo_only_unpins_an_image_that_the_host_had_before(host: Host, ctr: Ctr) -> None:
     ref = "registry.k8s.io/kube-proxy:v1.36.2"
-    (binaries.state / "images.json").write_text(json.dumps({ref: []}))
+    ctr.images[ref] = []
     image = Image(supply(host, "image", "kube-proxy", ref.encode(), ref))
     undo = await image.undo(host)
     await image.apply(host)
@@ -230,12 +230,12 @@ async def test_tool_is_not_written_again_on_the_same_file_system(
 
 @pytest.mark.parametrize(("text", "is_loaded", "reloads"), [("", True, 0), ("", False, 1), ("[Service]", True, 1)])
 async def test_only_a_loaded_empty_drop_in_needs_no_reload(
-    host: Host, binaries: FakeBinaries, place: Place, text: str, is_loaded: bool, reloads: int
+    host: Host, binaries: FakeBinaries, systemctl: Systemctl, place: Place, text: str, is_loaded: bool, reloads: int
 ) -> None:
     path = "/etc/systemd/system/kubelet.service.d/10-kubeadm.conf"
     await Unit("kubelet.service", "[Service]\n", restart_on=("one",)).apply(host)
     place(path, text)
-    (binaries.state / "drop-ins").write_text(f"/usr/lib/other.conf {path}" if is_loaded else "")
+    systemctl.drop_ins = ["/usr/lib/other.conf", path] if is_loaded else []
     earlier = len(binaries.calls("systemctl"))
     await Unit("kubelet.service", "[Service]\n", restart_on=("two",)).apply(host)
     commands = [call[0] for call in binaries.calls("systemctl")[earlier:]]
@@ -290,13 +290,11 @@ async def test_packaged_kubelet_is_overridden_and_restored(host: Host, binaries:
     assert (state.running, state.enabled) == (False, True)
 
 
-async def test_a_masked_unit_is_unmasked(host: Host, binaries: FakeBinaries) -> None:
+async def test_a_masked_unit_is_unmasked(host: Host, binaries: FakeBinaries, systemctl: Systemctl) -> None:
     unit = Unit("containerd.service", "")
     await host.systemd.start("containerd.service")
     await unit.apply(host)
-    units = json.loads((binaries.state / "units.json").read_text())
-    units["containerd.service"] = {"active": "inactive", "file": "masked"}
-    (binaries.state / "units.json").write_text(json.dumps(units))
+    systemctl.units["containerd.service"] = FakeUnit("inactive", "masked")
     host.systemd.clear_cache()
     assert "containerd.service: is masked, expected enabled" in await unit.diff(host)
     await unit.apply(host)

@@ -12,7 +12,7 @@ from kubefort_agent.core.resources.certificate import CertificateFiles
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.core.resources.static_pod import StaticPod
 from kubefort_agent.system import CoordinatorSource, Host
-from kubefort_agent.system.pki import SPREAD, renewal_share
+from kubefort_agent.system.pki import renewal_share
 
 from tests.support.agent.certificates import ADMIN, CA, CLIENT, KUBELET, Signer
 
@@ -63,7 +63,7 @@ async def test_certificate_near_expiry_is_renewed(host: Host, signer: Signer) ->
 def test_certificates_of_same_age_are_renewed_at_different_times() -> None:
     shares = {renewal_share(CLIENT, bytes([number])) for number in range(20)}
     assert len(shares) == 20
-    assert all(1 / 3 <= share < 1 / 3 + SPREAD for share in shares)
+    assert all(1 / 3 <= share < 0.4 for share in shares)
     assert renewal_share(KUBELET, b"") < 0.1
 
 

@@ -28,7 +28,7 @@ KATA = f'\n[plugins."{CRI}".containerd.runtimes.kata]\n  runtime_type = "io.cont
 
 @pytest.fixture(autouse=True)
 def _containerd(binaries: FakeBinaries) -> None:
-    binaries.add("containerd", "print('containerd github.com/containerd/containerd v1.7.24 abc')")
+    binaries.add("containerd", "containerd github.com/containerd/containerd v1.7.24 abc")
 
 
 async def converge(host: Host, resource: Resource = RESOURCE) -> tuple[str, ...]:
@@ -79,7 +79,7 @@ async def test_reset_leaves_a_working_file_if_the_owner_built_on_kubeforts_keys(
 
 
 async def test_conversion_of_version_1_shows_no_password(host: Host, place: Place, binaries: FakeBinaries) -> None:
-    binaries.add("containerd", "print('containerd github.com/containerd/containerd v2.1.0 abc')")
+    binaries.add("containerd", "containerd github.com/containerd/containerd v2.1.0 abc")
     file = place(
         CONFIG, 'disabled_plugins = ["zfs"]\n[plugins.cri.registry.configs.a.auth]\npassword = "hunter2" # a\n'
     )
@@ -265,7 +265,7 @@ async def test_access_to_a_mirrors_password_is_taken_away_again(host: Host, plac
 async def test_drop_ins_count_if_containerd_loads_them_by_default(
     host: Host, place: Place, binaries: FakeBinaries, *, version: str, main: str | None, is_loaded: bool
 ) -> None:
-    binaries.add("containerd", f"print('containerd github.com/containerd/containerd v{version} abc')")
+    binaries.add("containerd", f"containerd github.com/containerd/containerd v{version} abc")
     if main is not None:
         place(CONFIG, main)
     drop_in = place(

@@ -14,7 +14,7 @@ from kubefort_agent.core.resources.firewall import Firewall
 from kubefort_agent.core.resources.undo import ClosePorts
 from kubefort_agent.system import Host
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries, Reply
 from tests.support.agent.specs import MASTER, VIP, WORKER, make_cluster, make_spec
 
 RULES = rules.for_host(make_spec(make_cluster(vip=VIP)))
@@ -80,19 +80,15 @@ async def test_drop_ins_are_written_for_the_service_that_runs(host: Host) -> Non
 
 
 async def test_runtime_rules_of_the_owner_survive_an_interrupted_reload(host: Host, binaries: FakeBinaries) -> None:
-    log, reloaded = host.path("/calls"), host.path("/reloaded")
-    script = f"""
-import pathlib, sys
-reloaded = pathlib.Path({str(reloaded)!r})
-if sys.argv[1] == "--reload" and not reloaded.exists():
-    reloaded.touch()
-    sys.exit(1)
-if sys.argv[1] == "--list-all-zones":
-    print({PERMANENT!r} if reloaded.exists() else {RUNTIME!r})
-if sys.argv[1].startswith("--zone"):
-    print(*sys.argv[1:], file=open({str(log)!r}, "a"))
-"""
-    binaries.add("firewall-cmd", script)
+    def firewall_cmd(argv: list[str]) -> Reply:
+        reloads = [call[0] for call in binaries.calls("firewall-cmd")].count("--reload")
+        if argv[0] == "--reload" and reloads == 1:
+            return Failure()
+        if argv[0] == "--list-all-zones":
+            return PERMANENT if reloads else RUNTIME
+        return ""
+
+    binaries.add("firewall-cmd", firewall_cmd)
     start(host, "firewalld")
     with pytest.raises(CommandFailed):
         await Firewall(RULES).apply(host)
@@ -100,7 +96,8 @@ if sys.argv[1].startswith("--zone"):
     await Firewall(RULES).apply(host)
     assert await Firewall(RULES).diff(host) == ()
     changes = ("remove-service=ssh", "add-masquerade", "add-port=81/tcp", f"add-rich-rule={BAN}")
-    assert log.read_text().splitlines() == [f"--zone=public --{change}" for change in changes]
+    sent = [call for call in binaries.calls("firewall-cmd") if call[0].startswith("--zone")]
+    assert sent == [["--zone=public", f"--{change}"] for change in changes]
 
 
 @pytest.mark.parametrize(("alone", "kept"), [(True, []), (False, ["kubefort-coord.xml"])])
@@ -124,7 +121,7 @@ def test_pod_subnet_gets_a_zone_unless_the_owner_has_given_it_one() -> None:
 
 
 def test_ufw_rules_of_the_owner_are_neither_replaced_nor_deleted(host: Host, binaries: FakeBinaries) -> None:
-    binaries.add("ufw", "")
+    binaries.add("ufw")
     files.write(host.path(ufw.SETTINGS), "ENABLED=yes\n")
     files.write(
         host.path(ufw.STORED[0]),

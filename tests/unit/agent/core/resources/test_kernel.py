@@ -1,4 +1,3 @@
-import json
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,7 +10,8 @@ from kubefort_agent.core.resources.swap import NoSwap
 from kubefort_agent.core.resources.sysctl import Sysctl
 from kubefort_agent.system import Host
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries
+from tests.support.agent.commands import FakeUnit, Systemctl
 from tests.support.agent.kernel_routes import FakeRoutes
 
 Place = Callable[[str, str], Path]
@@ -100,35 +100,33 @@ SWAPS = "Filename Type Size Used Priority\n"
 UNIT = "dev-zram0.swap"  # the one that the fake systemctl lists
 
 
-async def turn_swap_off_and_undo(host: Host, binaries: FakeBinaries, before: dict[str, str]) -> dict[str, str]:
+async def turn_swap_off_and_undo(host: Host, systemctl: Systemctl, before: FakeUnit) -> FakeUnit:
     """Return the state that a swap unit in the state `before` has after a join and a reset."""
-    units = binaries.state / "units.json"
-    units.write_text(json.dumps({UNIT: before}))
+    systemctl.units[UNIT] = before
     undo = await NoSwap().undo(host)
     await NoSwap().apply(host)
-    assert json.loads(units.read_text())[UNIT]["active"] == "inactive"
+    assert systemctl.units[UNIT].active == "inactive"
     for step in undo:
         await step.run(host)
-    after: dict[str, str] = json.loads(units.read_text())[UNIT]
-    return after
+    return systemctl.units[UNIT]
 
 
 @pytest.mark.parametrize("file", ["enabled", "disabled", "generated"])
 @pytest.mark.parametrize("active", ["active", "inactive"])
 async def test_reset_restores_a_swap_unit(
-    host: Host, place: Place, binaries: FakeBinaries, file: str, active: str
+    host: Host, place: Place, binaries: FakeBinaries, systemctl: Systemctl, file: str, active: str
 ) -> None:
     place("/proc/swaps", SWAPS + "/dev/zram0 partition 1 0 100\n")
     if file != "generated":  # its file is in /etc, so systemd refuses to mask it
-        script = binaries.directory / "systemctl"
-        script.write_text(script.read_text() + "sys.exit(command == 'mask')\n")
-    before = {"active": active, "file": file}
-    assert await turn_swap_off_and_undo(host, binaries, before) == before
+        binaries.add("systemctl", lambda argv: Failure() if argv[0] == "mask" else systemctl(argv))
+    assert await turn_swap_off_and_undo(host, systemctl, FakeUnit(active, file)) == FakeUnit(active, file)
 
 
-async def test_reset_keeps_a_swap_unit_masked_that_was_masked(host: Host, place: Place, binaries: FakeBinaries) -> None:
+async def test_reset_keeps_a_swap_unit_masked_that_was_masked(
+    host: Host, place: Place, binaries: FakeBinaries, systemctl: Systemctl
+) -> None:
     place("/proc/swaps", SWAPS + "/dev/sda2 partition 1 0 -2\n")
-    await turn_swap_off_and_undo(host, binaries, {"active": "inactive", "file": "masked"})
+    await turn_swap_off_and_undo(host, systemctl, FakeUnit("inactive", "masked"))
     assert not [call for call in binaries.calls("systemctl") if call[0] == "unmask"]
 
 
@@ -167,12 +165,11 @@ async def test_fstab_comments_in_any_encoding_are_preserved(host: Host) -> None:
 
 
 @pytest.mark.parametrize("in_use", [False, True])
-async def test_reset_stops_the_pod_slice_unless_it_is_in_use(host: Host, binaries: FakeBinaries, in_use: bool) -> None:
-    units = binaries.state / "units.json"
-    units.write_text(json.dumps({"kubepods.slice": {"active": "active", "file": "transient"}}))
+async def test_reset_stops_the_pod_slice_unless_it_is_in_use(host: Host, systemctl: Systemctl, in_use: bool) -> None:
+    systemctl.units["kubepods.slice"] = FakeUnit("active", "transient")
     group = host.path("/sys/fs/cgroup/kubepods.slice/kubepods-burstable.slice")
     group.mkdir(parents=True)
     if in_use:  # like a cgroup with a process, this directory cannot be removed
         (group / "cgroup.procs").write_text("4711\n")
     await cleanup.wipe(host, ())
-    assert json.loads(units.read_text())["kubepods.slice"]["active"] == ("active" if in_use else "inactive")
+    assert systemctl.units["kubepods.slice"].active == ("active" if in_use else "inactive")

@@ -17,7 +17,7 @@ from kubefort_agent.core.resources.smoke_test import SmokeTest
 from kubefort_agent.system import CoordinatorSource, Host
 from kubefort_agent.system.facts import HostFacts
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries, Reply
 from tests.support.agent.specs import make_cluster, make_spec
 
 KUBELET = SmokeTest(
@@ -70,19 +70,23 @@ IMAGE = SmokeTest("1", NEW_IMAGE, "containerd", ("etcd", "--version"), OLD_IMAGE
 
 @pytest.mark.parametrize(
     ("fails", "counts"),
-    [("'r.io/etcd:2' in argv", True), ("True", False), ("not (state / 'tried').exists()", False)],
+    [(lambda runs: "r.io/etcd:2" in runs[-1], True), (lambda runs: True, False), (lambda runs: len(runs) == 1, False)],
     ids=["new-image", "every-image", "first-time"],
 )
 async def test_image_fails_only_if_it_is_the_cause(
-    host: Host, binaries: FakeBinaries, fails: str, counts: bool
+    host: Host, binaries: FakeBinaries, fails: Callable[[list[list[str]]], bool], counts: bool
 ) -> None:
-    binaries.add("ctr", f"if 'run' in argv and {fails}: (state / 'tried').touch(); sys.exit('cannot start')")
+    def ctr(argv: list[str]) -> Reply:
+        runs = [call for call in binaries.calls("ctr") if "run" in call]
+        return Failure("cannot start") if "run" in argv and fails(runs) else ""
+
+    binaries.add("ctr", ctr)
     await IMAGE.apply(host)
     assert bool(await IMAGE.diff(host)) == counts
 
 
 async def test_no_result_is_stored_while_containerd_is_down(host: Host, binaries: FakeBinaries) -> None:
-    binaries.add("ctr", "sys.exit('cannot connect')")
+    binaries.add("ctr", Failure("cannot connect"))
     with pytest.raises(CommandFailed):
         await IMAGE.apply(host)
     assert (bool(await IMAGE.diff(host)), IMAGE.diff_reason(host)) == (True, reasons.OUT_OF_SYNC)
@@ -162,14 +166,15 @@ def test_components_are_tried_with_the_flags_of_the_new_version() -> None:
     assert "--v=3" in flags["kubelet"]
 
 
-CHECKING_CTR = """
-if "run" in argv and "-c" in argv:
+def checking_ctr(argv: list[str]) -> Reply:
+    """Fail for the images that the mounted file lists."""
+    if "run" not in argv or "-c" not in argv:
+        return ""
     mounts = [dict(item.split("=", 1) for item in word.split(",")) for word in argv if word.startswith("--mount")]
+    assert [mount["options"] for mount in mounts] == ["rbind:ro"] * 2
     (config,) = [mount for mount in mounts if mount["dst"] == argv[-1]]
-    assert {mount["options"] for mount in mounts} == {"rbind:ro"} and len(mounts) == 2
-    if any(word in argv for word in open(config["src"]).read().split()):
-        raise SystemExit("has the same name")
-"""
+    is_listed = any(word in argv for word in Path(config["src"]).read_text().split())
+    return Failure("has the same name") if is_listed else ""
 
 
 @pytest.mark.parametrize(
@@ -179,8 +184,7 @@ if "run" in argv and "-c" in argv:
 async def test_an_image_must_accept_its_configuration(
     host: Host, binaries: FakeBinaries, *, rejecting: tuple[Artifact, ...], fails: bool, unchecked: int
 ) -> None:
-    """The imitation of ctr fails for the images that the mounted file lists."""
-    binaries.add("ctr", CHECKING_CTR)
+    binaries.add("ctr", checking_ctr)
     content = " ".join(image.ref for image in rejecting).encode()
     config = smoke_test.ConfigCheck(("-c", "-f"), Path("/etc/a.cfg"), content, (Path("/ca.crt"),))
     verdict = await replace(IMAGE, config=config).verdict(host)

@@ -2,9 +2,12 @@
 
 import asyncio
 import gzip
+import json
 import lzma
 import os
+import shlex
 import shutil
+import time
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +24,10 @@ from kubefort.system.retry import within
 from kubefort_agent.core import runmodes
 from kubefort_agent.system import journal
 from kubefort_agent.system.kubelet import pod_logs
-from kubefort_agent.system.log_lines import BATCH_SIZE, Log, batches, parse_timestamp
+from kubefort_agent.system.log_lines import Log, batches, parse_timestamp
 from kubefort_agent.system.runtimes import docker as edge
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import FakeBinaries, Reply, Script
 
 NOON = 1769860800.0
 """2026-01-31T12:00:00Z"""
@@ -154,24 +157,21 @@ def test_batches_are_bounded_by_text_size() -> None:
     lines = [LogLine(0.0, "x" * 1000)] * 200 + [LogLine(0.0, "x" * MAX_LINE_LENGTH)] * 3
     found = list(batches(lines))
     assert [line for portion in found for line in portion] == lines
-    assert max(sum(len(line.text) for line in portion) for portion in found) <= BATCH_SIZE + MAX_LINE_LENGTH
-
-
-JOURNALCTL = """
-import os
-file = str(state / 'etcd.journal')
-words = [word for word in argv if word != '--follow']
-os.execv(REAL, [REAL, f'--file={file}', *words])
-"""
+    assert max(sum(len(line.text) for line in portion) for portion in found) <= (64 << 10) + MAX_LINE_LENGTH
 
 
 @pytest.fixture
-def recorded(binaries: FakeBinaries) -> FakeBinaries:
+def recorded(binaries: FakeBinaries, tmp_path: Path) -> FakeBinaries:
     """A journal with five entries of etcd.service, a second apart, read by the real journalctl."""
-    journal = lzma.decompress((Path(__file__).parent / "data/etcd.journal.xz").read_bytes())
-    (binaries.state / "etcd.journal").write_bytes(journal)
+    file = tmp_path / "etcd.journal"
+    file.write_bytes(lzma.decompress((Path(__file__).parent / "data/etcd.journal.xz").read_bytes()))
     real = shutil.which("journalctl", path="/usr/bin:/bin")
-    binaries.add("journalctl", JOURNALCTL.replace("REAL", repr(real)))
+
+    def journalctl(argv: list[str]) -> Reply:
+        words = [word for word in argv if word != "--follow"]
+        return Script(f"exec {real} {shlex.join([f'--file={file}', *words])}")
+
+    binaries.add("journalctl", journalctl)
     return binaries
 
 
@@ -193,36 +193,30 @@ async def test_unit_log_is_read_from_the_journal(
 
 
 async def test_previous_unit_log_ends_at_the_latest_start(recorded: FakeBinaries) -> None:
-    started = "time.monotonic() - (time.time() - 1703255649.6)"
-    recorded.add("systemctl", f"import time; print(int(({started}) * 1e6))")
+    started_s = time.monotonic() - (time.time() - 1703255649.6)
+    recorded.add("systemctl", str(int(started_s * 1e6)))
     assert await texts(journal.read("etcd.service", LogQuery("etcd", previous=True))) == ["line 0", "line 1"]
     assert await texts(journal.read("etcd.service", LogQuery("etcd", previous=True, tail=1))) == ["line 1"]
     assert recorded.calls("systemctl")[0][-1] == "etcd.service"
 
 
-OF_AN_ENTRY = "'__CURSOR': 's=1', '__REALTIME_TIMESTAMP': '5000000'"
+def entry(message: object) -> str:
+    return json.dumps({"__CURSOR": "s=1", "__REALTIME_TIMESTAMP": "5000000", "MESSAGE": message})
 
 
 async def test_binary_or_oversized_entry_does_not_affect_others(binaries: FakeBinaries) -> None:
-    binaries.add(
-        "journalctl",
-        f"def say(message): print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': message}}))\n"
-        f"say([104, 255, 105]); say('x' * {2 * journal.MAX_ENTRY_BYTES}); say(None); say('after')",
-    )
+    messages = ([104, 255, 105], "x" * 2 * journal.MAX_ENTRY_BYTES, None, "after")
+    binaries.add("journalctl", "\n".join(map(entry, messages)))
     assert await texts(journal.read("etcd.service", LogQuery("etcd"))) == ["h\N{REPLACEMENT CHARACTER}i", "after"]
 
 
-async def test_closing_a_followed_log_stops_journalctl(binaries: FakeBinaries) -> None:
-    binaries.add(
-        "journalctl",
-        "import os, time\n(state / 'pid').write_text(str(os.getpid()))\n"
-        f"print(json.dumps({{{OF_AN_ENTRY}, 'MESSAGE': 'one'}}), flush=True)\ntime.sleep(3600)",
-    )
+async def test_closing_a_followed_log_stops_journalctl(binaries: FakeBinaries, tmp_path: Path) -> None:
+    binaries.add("journalctl", Script(f"echo -n $$ >{tmp_path}/pid; echo '{entry('one')}'; exec /bin/sleep 3600"))
     output = journal.read("etcd.service", LogQuery("etcd", follow=True))
     assert await within(60, anext(output)) == (LogLine(5.0, "one"),)
     assert "--follow" in binaries.calls("journalctl")[0]
     await output.aclose()
-    assert not Path("/proc", (binaries.state / "pid").read_text()).exists()
+    assert not Path("/proc", (tmp_path / "pid").read_text()).exists()
 
 
 class Engine:

@@ -51,8 +51,8 @@ async def test_static_pod_logs_of_recent_runs_are_read_in_order(host: Host, plac
 
 
 async def test_unit_log_is_read_from_the_journal(host: Host, binaries: FakeBinaries) -> None:
-    binaries.add("journalctl", f"print({entry('panic: cannot use none as id')!r})")
-    binaries.add("systemctl", "print(4 if {'--property=NRestarts', 'etcd.service'} <= {*argv} else '')")
+    binaries.add("journalctl", entry("panic: cannot use none as id"))
+    binaries.add("systemctl", lambda argv: "4" if {"--property=NRestarts", "etcd.service"} <= set(argv) else "")
     (found,) = await TerminationLogs(host.root, first_read_after_s=0.0).add(spec("systemd"), (DEAD,))
     assert found.restarts == 4
     assert found.log == ("panic: cannot use none as id",)
@@ -64,7 +64,7 @@ async def test_containerd_is_reported_if_it_caused_kubelet_to_exit(host: Host, b
         "--unit=containerd.service": run("a", "containerd: an error without a signature"),
         "--unit=kubelet.service": entry("validate CRI v1 runtime API"),
     }
-    binaries.add("journalctl", f"print(next(said for unit, said in {said!r}.items() if unit in argv))")
+    binaries.add("journalctl", lambda argv: next(log for unit, log in said.items() if unit in argv))
     found = await TerminationLogs(host.root, first_read_after_s=0.0).add(
         spec(), (Condition("kubelet", False), Condition("etcd", True))
     )
@@ -84,7 +84,7 @@ async def test_containerd_is_reported_if_it_caused_kubelet_to_exit(host: Host, b
 async def test_unit_log_ends_with_its_own_last_error(
     host: Host, binaries: FakeBinaries, name: str, journal: list[str], log: tuple[str, ...]
 ) -> None:
-    binaries.add("journalctl", f"print(*{journal!r}, sep=chr(10)) if '--unit={name}.service' in argv else None")
+    binaries.add("journalctl", lambda argv: "\n".join(journal) if f"--unit={name}.service" in argv else "")
     (found,) = await TerminationLogs(host.root, first_read_after_s=0.0).add(spec(), (Condition(name, False),))
     assert found.log == log
 

@@ -18,7 +18,7 @@ from kubefort_agent.features.preflight import binaries as binary_checks
 from kubefort_agent.features.preflight.registry import preflight
 from kubefort_agent.system import Host
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries
 from tests.support.agent.processes import meminfo
 from tests.support.agent.specs import MASTER, WORKER
 
@@ -49,7 +49,7 @@ async def test_control_plane_requires_two_cpus(host: Host, monkeypatch: pytest.M
 
 
 async def test_the_modules_of_addons_are_checked(host: Host, binaries: FakeBinaries) -> None:
-    binaries.add("modprobe", "sys.exit(argv[-1] == 'nft_queue')")
+    binaries.add("modprobe", lambda argv: Failure() if argv[-1] == "nft_queue" else "")
     wanted = ("nft_queue", "nfnetlink_queue")
     assert await machine.modules(host, WORKER) == []
     found = await machine.modules(host, msgspec.structs.replace(WORKER, modules=wanted))
@@ -71,10 +71,10 @@ async def test_active_swap_is_a_warning(host: Host, place: Place) -> None:
 
 
 async def test_unsynchronized_clock_is_reported(host: Host, binaries: FakeBinaries) -> None:
-    binaries.add("timedatectl", "print('no')")
+    binaries.add("timedatectl", "no")
     (check,) = await machine.time_sync(host, WORKER)
     assert check.name == "TimeSync"
-    binaries.add("timedatectl", "print('yes')")
+    binaries.add("timedatectl", "yes")
     assert await machine.time_sync(host, WORKER) == []
 
 
@@ -83,7 +83,7 @@ async def test_ports_in_use_are_reported_with_their_process(host: Host, place: P
     head = "  sl local_address rem_address st\n"
     place("/proc/net/tcp", head + row.format(6443, "0A") + row.format(2379, "01"))
     place("/proc/net/tcp6", head + row.replace("00000000:{", f"{'0' * 32}:{{", 1).format(10250, "0A"))
-    binaries.add("ss", """print('LISTEN 0 4096 *:6443 *:* users:(("haproxy",pid=7,fd=3))')""")
+    binaries.add("ss", 'LISTEN 0 4096 *:6443 *:* users:(("haproxy",pid=7,fd=3))')
     found = named(await ports.free(host, MASTER))
     assert set(found) == {"Port-6443", "Port-10250"}
     assert "haproxy (process 7)" in found["Port-6443"].message

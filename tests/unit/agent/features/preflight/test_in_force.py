@@ -25,7 +25,8 @@ from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.network import dns
 from msgspec.structs import replace
 
-from tests.support.agent.binaries import SYSTEMCTL, FakeBinaries
+from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.commands import Systemctl
 from tests.support.agent.processes import process
 from tests.support.agent.specs import WORKER, make_cluster, make_spec
 from tests.support.paths import REPOSITORY
@@ -91,20 +92,22 @@ async def test_pods_do_not_keep_the_hosts_old_address(host: Host, place: Place) 
 
 
 @pytest.mark.parametrize(("limit", "warns"), [("1024", True), ("1048576", False), ("infinity", False)])
-async def test_open_files_of_pods(host: Host, binaries: FakeBinaries, limit: str, warns: bool) -> None:
-    binaries.add("systemctl", f"if '--value' in argv: sys.exit(print({limit!r}))\n{SYSTEMCTL}")
+async def test_open_files_of_pods(
+    host: Host, binaries: FakeBinaries, systemctl: Systemctl, limit: str, warns: bool
+) -> None:
+    binaries.add("systemctl", lambda argv: limit if "--value" in argv else systemctl(argv))
     await host.systemd.start("containerd.service")
     assert bool(await in_force.open_files(host, WORKER)) == warns
 
 
 async def test_open_files_asks_systemd_once_for_each_start(
-    host: Host, binaries: FakeBinaries, monkeypatch: pytest.MonkeyPatch
+    host: Host, binaries: FakeBinaries, systemctl: Systemctl, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    binaries.add("systemctl", f"if '--value' in argv: sys.exit(print(1024))\n{SYSTEMCTL}")
+    binaries.add("systemctl", lambda argv: "1024" if "--value" in argv else systemctl(argv))
     await host.systemd.start("containerd.service")
     monkeypatch.setattr(systemd, "change_token", lambda *_: 1)
     found = await in_force.open_files(host, WORKER)
-    binaries.add("systemctl", "print(1048576)")
+    binaries.add("systemctl", "1048576")
     assert await in_force.open_files(host, WORKER) == found != []
     monkeypatch.setattr(systemd, "change_token", lambda *_: 2)
     assert not await in_force.open_files(host, WORKER)

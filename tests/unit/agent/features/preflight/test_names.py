@@ -8,7 +8,7 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort_agent.features.preflight.names import host_name
 from kubefort_agent.system import Host, facts
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries
 
 Place = Callable[[str, str], Path]
 
@@ -66,7 +66,7 @@ async def test_hostname_that_resolves_to_loopback_is_a_warning(host: Host, place
 async def test_hostname_must_resolve_to_this_host(
     host: Host, binaries: FakeBinaries, answer: str, expected: str
 ) -> None:
-    binaries.add("getent", f"print('{answer}   STREAM n1.example.org') if {answer!r} else sys.exit(2)")
+    binaries.add("getent", f"{answer}   STREAM n1.example.org" if answer else Failure(code=2))
     found = await host_name(host, SPEC)
     assert [check.hint for check in found] == (["echo '192.0.2.1 n1.example.org' >> /etc/hosts"] if expected else [])
     assert expected in "".join(check.message for check in found)

@@ -151,7 +151,7 @@ async def test_advertised_default_route_requires_accept_ra_2(host: Host, place: 
 
 async def test_forward_drop_policy_is_reported(host: Host, binaries: FakeBinaries) -> None:
     for name in ("iptables", "ip6tables"):
-        binaries.add(name, "print('-P FORWARD DROP')")
+        binaries.add(name, "-P FORWARD DROP")
     found = await firewall.forward_policy(host, DUAL)
     assert [check.hint for check in found] == ["iptables -P FORWARD ACCEPT", "ip6tables -P FORWARD ACCEPT"]
     assert await firewall.forward_policy(host, WORKER) == []
@@ -161,7 +161,7 @@ async def test_a_managed_firewall_is_reported_only_for_the_ports_of_a_network_pl
     host: Host, place: Place, binaries: FakeBinaries
 ) -> None:
     for name in ("ufw", "nft", "iptables"):
-        binaries.add(name, "print('-P FORWARD DROP')")
+        binaries.add(name, "-P FORWARD DROP")
     place("/etc/ufw/ufw.conf", "# ENABLED=yes\nENABLED=no\n")
     assert await firewall.services(host, DUAL) == []
     place("/etc/ufw/ufw.conf", "ENABLED=yes\n")
@@ -182,8 +182,8 @@ async def test_a_managed_firewall_is_reported_only_for_the_ports_of_a_network_pl
 async def test_another_firewall_is_reported_with_all_ports(
     host: Host, binaries: FakeBinaries, nftables: str, iptables: str
 ) -> None:
-    binaries.add("nft", f"print({nftables!r})")
-    binaries.add("iptables", f"print({iptables!r})")
+    binaries.add("nft", nftables)
+    binaries.add("iptables", iptables)
     balanced = Cluster("v1.36.2", vip=VIP, load_balancer="haproxy")
     (check,) = await firewall.other_firewall(host, msgspec.structs.replace(MASTER, cluster=balanced))
     ports = (

@@ -28,7 +28,7 @@ from kubefort_agent.features.shutdown import pod_stop, stop_orders, volumes
 from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes import cri
 
-from tests.support.agent.binaries import FakeBinaries
+from tests.support.agent.binaries import Failure, FakeBinaries
 from tests.support.agent.specs import CP1, make_spec
 from tests.support.waiting import until
 
@@ -116,7 +116,7 @@ def runtime(monkeypatch: pytest.MonkeyPatch, binaries: FakeBinaries) -> Runtime:
     monkeypatch.setattr(cri, "running_containers", result.running_containers)
     monkeypatch.setattr(kubelet_api, "read", read)
     monkeypatch.setattr(service, "REPORT_S", 0.0)
-    binaries.add("systemctl", "sys.exit(3 if argv[0] == 'is-active' else 0)")
+    binaries.add("systemctl", lambda argv: Failure(code=3) if argv[0] == "is-active" else "")
     for name in ("systemd-run", "sync", "umount"):
         binaries.add(name)
     return result
@@ -181,7 +181,7 @@ async def test_a_restarted_agent_that_hears_nothing_powers_off_although_steps_ha
     host: Host, runtime: Runtime, binaries: FakeBinaries, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kubelet_api, "read", no_api)
-    binaries.add("systemd-run", "sys.exit(1)")
+    binaries.add("systemd-run", Failure())
     runtime.hung = ("postgres",)
     files.write(host.path(paths.COUNTDOWN), encode(Countdown(30.0, time.monotonic() + 1.0)))
     async with agent(host) as (shutdown, report):

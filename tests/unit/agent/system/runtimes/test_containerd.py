@@ -1,6 +1,7 @@
 import asyncio
 import hashlib
 import json
+import time
 from pathlib import Path
 
 import pytest
@@ -8,33 +9,22 @@ from kubefort.system.process import Output
 from kubefort_agent.system.binary_versions import installed_version
 from kubefort_agent.system.runtimes.containerd import BLOBS, DURABLE, PINNED, Containerd
 
-from tests.support.agent.binaries import CTR, FakeBinaries
-
-SLOW = """
-import time
-words = argv[2:]
-def images():
-    return sorted(path.name for path in state.glob('image-*'))
-if words[:3] == ['images', 'ls', '--quiet']:
-    print(*(f'docker.io/library/{name}:latest' for name in images()))
-elif words[:2] == ['images', 'ls']:
-    print('REF TYPE DIGEST SIZE PLATFORMS LABELS')
-    for name in images():
-        print(f"docker.io/library/{name}:latest x sha256:0 1 MiB linux/amd64 {(state / name).read_text() or '-'}")
-elif words[:2] == ['images', 'import']:
-    name = pathlib.Path(words[-1]).read_text()
-    time.sleep(0.4 if name.endswith('slow') else 0.1)
-    (state / name).touch()
-elif words[:2] == ['images', 'label']:
-    (state / words[2].split('/')[-1].split(':')[0]).write_text(','.join(words[3:]))
-"""
+from tests.support.agent.binaries import FakeBinaries, Reply
+from tests.support.agent.commands import Ctr
 
 
-async def test_concurrent_imports_do_not_use_a_stale_image_list(binaries: FakeBinaries, tmp_path: Path) -> None:
-    binaries.add("ctr", SLOW)
+async def test_concurrent_imports_do_not_use_a_stale_image_list(
+    binaries: FakeBinaries, ctr: Ctr, tmp_path: Path
+) -> None:
+    def slow_ctr(argv: list[str]) -> Reply:
+        if "import" in argv:
+            time.sleep(0.4 if argv[-1].endswith("slow") else 0.1)
+        return ctr(argv)
+
+    binaries.add("ctr", slow_ctr)
     containerd = Containerd()
     for name in ("image-slow", "image-fast"):
-        (tmp_path / name).write_text(name)
+        (tmp_path / name).write_text(f"docker.io/library/{name}:latest")
     await asyncio.gather(*(containerd.load(tmp_path / name, name) for name in ("image-slow", "image-fast")))
     pinned = await containerd.images()
     assert pinned == {"docker.io/library/image-slow:latest": True, "docker.io/library/image-fast:latest": True}
@@ -42,10 +32,10 @@ async def test_concurrent_imports_do_not_use_a_stale_image_list(binaries: FakeBi
 
 @pytest.mark.parametrize("existing_label", ["io.cri-containerd.image=managed", "io.cri-containerd.pinned=pinned"])
 async def test_interrupted_import_is_removed_and_repeated(
-    binaries: FakeBinaries, tmp_path: Path, existing_label: str
+    binaries: FakeBinaries, ctr: Ctr, tmp_path: Path, existing_label: str
 ) -> None:
     containerd = Containerd()
-    (binaries.state / "images.json").write_text(json.dumps({"docker.io/library/etcd:1": [existing_label]}))
+    ctr.images["docker.io/library/etcd:1"] = [existing_label]
     assert await containerd.images() == {"docker.io/library/etcd:1": False}
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
     await containerd.load(tmp_path / "archive", "etcd:1")
@@ -54,9 +44,11 @@ async def test_interrupted_import_is_removed_and_repeated(
     assert words.index("rm") < words.index("import") < words.index("label")
 
 
-async def test_interrupted_import_is_removed_under_all_its_names(binaries: FakeBinaries, tmp_path: Path) -> None:
+async def test_interrupted_import_is_removed_under_all_its_names(
+    binaries: FakeBinaries, ctr: Ctr, tmp_path: Path
+) -> None:
     images = {name: ["io.cri-containerd.image=managed"] for name in ("docker.io/library/etcd:1", "sha256:1234")}
-    (binaries.state / "images.json").write_text(json.dumps(images))
+    ctr.images.update(images)
     (tmp_path / "archive").write_text("docker.io/library/etcd:1")
     await Containerd().load(tmp_path / "archive", "etcd:1")
     assert {call[-1] for call in binaries.calls("ctr") if call[2:4] == ["images", "rm"]} == images.keys()
@@ -79,29 +71,24 @@ async def test_image_with_missing_or_empty_blob_is_damaged(
     digests = {"configuration": blob(tmp_path, {"config": {"Cmd": ["etcd"]}})}
     digests["manifest"] = blob(tmp_path, {"config": {"digest": digests["configuration"]}, "layers": []})
     digests["index"] = blob(tmp_path, {"manifests": [{"digest": "sha256:other"}, {"digest": digests["manifest"]}]})
-    binaries.add(
-        "ctr", f"print('REF TYPE DIGEST'); print('docker.io/library/etcd:1 x {digests['index']} {PINNED},{DURABLE}')"
-    )
+    binaries.add("ctr", f"REF TYPE DIGEST\ndocker.io/library/etcd:1 x {digests['index']} {PINNED},{DURABLE}")
     assert not await Containerd().damaged("etcd:1", tmp_path)
     file = tmp_path / "var/lib/containerd" / BLOBS / digests[torn].replace(":", "/")
     file.write_bytes(b"") if empty else file.unlink()
     assert await Containerd().damaged("etcd:1", tmp_path)
 
 
-LEASES = """
-if words[:2] == ['leases', 'ls']:
-    print('ID CREATED AT LABELS')
-    print('dead 2020-01-01T00:00:00Z containerd.io/gc.expire=2020-01-02T00:00:00Z')
-    print('alive 2100-01-01T00:00:00+01:00 -')
-"""
+LEASES = """ID CREATED AT LABELS
+dead 2020-01-01T00:00:00Z containerd.io/gc.expire=2020-01-02T00:00:00Z
+alive 2100-01-01T00:00:00+01:00 -"""
 
 
 async def test_stale_leases_and_interrupted_images_are_removed_before_first_import(
-    binaries: FakeBinaries, tmp_path: Path
+    binaries: FakeBinaries, ctr: Ctr, tmp_path: Path
 ) -> None:
-    binaries.add("ctr", CTR + LEASES)
+    binaries.add("ctr", lambda argv: LEASES if argv[2:4] == ["leases", "ls"] else ctr(argv))
     images: dict[str, list[str]] = {f"docker.io/library/{name}:1": [] for name in ("etcd", "pause")}
-    (binaries.state / "images.json").write_text(json.dumps(images))
+    ctr.images.update(images)
     containerd = Containerd()
     for name in ("etcd:1", "pause:1"):
         containerd.mark_interrupted(name)

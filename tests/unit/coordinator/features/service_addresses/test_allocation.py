@@ -238,4 +238,4 @@ def test_the_work_for_one_sharing_key_is_linear(ports: int) -> None:
     services, real = [sharing(each, each % ports) for each in range(2000)], allocation._Owners.sharing_blocker
     with mock.patch.object(allocation._Owners, "sharing_blocker", autospec=True, side_effect=real) as compare:
         allocate(ServiceLoadBalancer(("10.0.0.1-10.0.0.200",)), services, {}, ())
-    assert compare.call_count <= allocation.MAX_TRIED * len(services)
+    assert compare.call_count <= 10 * len(services)
