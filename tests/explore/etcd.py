@@ -263,11 +263,6 @@ class Raft:
             self.data.leases[request.lease] = seconds, (*keys, request.key)
         return wire.PutResponse(header=self._header())
 
-    def DeleteRange(self, request: Any) -> Any:
-        end = request.range_end or request.key + b"\0"
-        self.data.keys = {key: value for key, value in self.data.keys.items() if not request.key <= key < end}
-        return wire.DeleteRangeResponse()
-
     def Txn(self, request: Any) -> Any:
         """Compare values, of which an absent key has b"", and then put keys or delete ranges."""
         self._expire_leases()
@@ -276,7 +271,8 @@ class Raft:
             if each.HasField("request_put"):
                 self.Put(each.request_put)
             else:
-                self.DeleteRange(each.request_delete_range)
+                first, end = each.request_delete_range.key, each.request_delete_range.range_end
+                self.data.keys = {key: value for key, value in self.data.keys.items() if not first <= key < end}
         return wire.TxnResponse(succeeded=succeeded)
 
     def LeaseGrant(self, request: Any) -> Any:
