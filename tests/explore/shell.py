@@ -1,6 +1,7 @@
 """Root's shell on a simulated host: the real kfctl, with that host's files, processes and side of the network."""
 
 import contextlib
+import io
 import ssl
 from collections.abc import Mapping
 from typing import Any
@@ -19,7 +20,7 @@ from kubefort.system.process import Output
 from kubefort_coordinator import main
 from kubefort_coordinator.features.metrics.trust import Trust
 
-from tests.explore.process import HostProcess, write
+from tests.explore.process import HostProcess, run_coroutine_inline, write
 
 _OWN_PATHS = ("COORDINATOR", "COORDINATORS", "DATABASE", "REPLICA", "FORCE_TAKEOVER", "OPERATOR_CONFIG", "SPEC", "RUN")
 
@@ -68,12 +69,21 @@ class Shell(HostProcess):
         process = self.simulation.processes.get(self.host)
         return Output(0, process.election.summary() if process and process.election else "", "")
 
-    async def _call_coordinator(self, failure: str, command: str, **_: object) -> str:
-        state = self.path(paths.COORDINATOR)
-        if command == "etcd-status":
-            return document.encode(await main.local_etcd_status(state)).decode()
-        commands: dict[str, Any] = {"describe": main.describe_state, "snapshots": main.list_snapshots}
-        return document.encode(commands[command](state)).decode()
+    async def _call_coordinator(self, failure: str, *arguments: str, stdin: str = "", **_: object) -> str:
+        """Run `kubefort-coordinator` in this process. Only `etcd-status` may wait for the network."""
+        options = main.parser().parse_args(["--state-dir", str(self.path(paths.COORDINATOR)), *arguments])
+        if options.command == "etcd-status":
+            return document.encode(await main.local_etcd_status(options.state_dir)).decode()
+        with (
+            patch("sys.stdin", io.StringIO(stdin)),
+            patch("asyncio.run", lambda coroutine: run_coroutine_inline(coroutine, None).result()),
+            contextlib.redirect_stdout(io.StringIO()) as output,
+        ):
+            try:
+                main._run_command(options)
+            except KubefortError as error:
+                raise KubefortError(f"{failure}: {error}") from error
+        return output.getvalue()
 
     async def _start_coordinator(self, unit: str, restart: bool = False) -> None:
         if restart:
