@@ -271,7 +271,8 @@ class Raft:
             if each.HasField("request_put"):
                 self.Put(each.request_put)
             else:
-                first, end = each.request_delete_range.key, each.request_delete_range.range_end
+                first = each.request_delete_range.key
+                end = each.request_delete_range.range_end or first + b"\0"
                 self.data.keys = {key: value for key, value in self.data.keys.items() if not first <= key < end}
         return wire.TxnResponse(succeeded=succeeded)
 
