@@ -1,60 +1,51 @@
-"""Probes from other hosts, and a host's announcement of its shutdown, over real streams."""
+"""Probes from other hosts, and a host's announcement of its shutdown."""
 
-import pytest
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.power import Bmc
 from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.features.host_failure import witnesses
 
-from tests.support.coordinator.running import Running, arguments
-from tests.support.coordinator.upgrade import ENTRIES
-from tests.support.coordinator.world import LONG
+from tests.explore.orders import no_answer
 
 
-async def cluster(running: Running) -> None:
-    state = await running.start("bootstrap", arguments(ENTRIES))
-    for entry in ENTRIES:
-        await running.join(entry.name, entry.role)
-    assert (await running.end(state.id)).status == "succeeded"
+def finds(life):
+    return lambda agent, stub, order: stub.ReportProbe(fleet_pb2.ReportProbeRequest(id=order.id, life=life))
 
 
-async def test_a_host_is_gone_only_if_every_witness_says_so(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    await cluster(running)
-    coordinator, hosts = running.world.coordinator, {host.name: host for host in running.world.hosts}
-    for name in ("w-1", "cp-1"):
+def test_a_host_is_gone_only_if_every_witness_says_so(simulate):
+    def choose():
+        return [witness.name for witness in witnesses.choose(coordinator, target)]
+
+    cluster = simulate(3, 2)
+    coordinator = cluster.coordinator
+    for name in ("w1", "cp1"):
         coordinator.publisher.update_host(name, labels={"topology.kubernetes.io/zone": "a"})
-    await hosts["w-1"].stop()
-    target = coordinator.records.require_host("w-1")
-    chosen = [each.name for each in witnesses.choose(coordinator, target)]
-    assert (chosen[0], len(chosen)) == ("cp-1", 3)
+    cluster.power_off("w1", cleanly=True)
+    target = coordinator.records.require_host("w1")
+    chosen = choose()
+    assert (chosen[0], len(chosen)) == ("cp1", 3)
 
-    for host in hosts.values():
-        host.sees[target.address] = "gone"
-    for last, life in (("gone", "gone"), ("alive", "alive"), ("unknown", "unknown"), ("nonsense", "unknown")):
-        hosts[chosen[-1]].sees[target.address] = last
-        found = await witnesses.probe(coordinator, target)
-        assert (found.life, [each.witness for each in found.statements]) == (life, chosen)
+    last = cluster.host(chosen[-1])
+    for said, life in (("gone", "gone"), ("alive", "alive"), ("unknown", "unknown"), ("nonsense", "unknown")):
+        last.answers["probe"] = finds(said)
+        testimony = cluster.do(witnesses.probe(coordinator, target))
+        assert (testimony.life, [statement.witness for statement in testimony.statements]) == (life, chosen)
 
-    hosts[chosen[-1]].sees.clear()  # as an older agent, which ignores the request
-    monkeypatch.setattr(witnesses, "TIMEOUT_S", 0.5)
-    assert (await witnesses.probe(coordinator, target)).life == "unknown"
-    assert chosen[-1] not in [each.name for each in witnesses.choose(coordinator, target)]
+    last.answers["probe"] = no_answer  # as an older agent, which ignores the request
+    assert cluster.do(witnesses.probe(coordinator, target)).life == "unknown"
+    assert last.name not in choose()
 
 
-def test_without_a_witness_nothing_is_known() -> None:
+def test_without_a_witness_nothing_is_known():
     assert witnesses.Testimony(()).life == "unknown"
 
 
-async def test_an_announcement_is_stored_until_the_agent_connects_again(running: Running) -> None:
-    await cluster(running)
-    world, records = running.world, running.world.coordinator.records
-    hosts = {host.name: host for host in world.hosts}
-    world.coordinator.publisher.update_host("w-1", bmc=Bmc("ipmi://127.0.0.1:1", "admin", "password"))
-    for name, reboot, expected in (("w-1", True, "reboot"), ("w-1", False, "shutdown"), ("w-2", False, "")):
-        async with hosts[name].stub() as stub:
-            await stub.AnnounceShutdown(fleet_pb2.AnnounceShutdownRequest(reboot=reboot), timeout=LONG)
-        await hosts[name].stop()
+def test_an_announcement_is_stored_until_the_agent_connects_again(cluster):
+    records = cluster.coordinator.records
+    cluster.coordinator.publisher.update_host("w1", bmc=Bmc("ipmi://127.0.0.1:1", "admin", "password"))
+    for name, reboot, expected in (("w1", True, "reboot"), ("w1", False, "shutdown"), ("w2", False, "")):
+        cluster.call("AnnounceShutdown", cluster.host(name), reboot=reboot)
+        cluster.stop_agent(name)
         assert records.require_host(name).power.announced == expected
-        hosts[name].start()
-        await world.until(lambda: world.coordinator.sessions.connected_count == len(hosts))
+        cluster.start_agent(name)
         assert records.require_host(name).power == PowerRecord()

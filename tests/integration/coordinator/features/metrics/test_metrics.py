@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import httpx
 import msgspec
 import pytest
@@ -38,21 +39,20 @@ from kubefort_coordinator.features.metrics.endpoint import Endpoint
 from kubefort_coordinator.features.replication.leadership import LeaderElection
 from kubefort_coordinator.features.replication.replica import move
 
-from tests.support.coordinator.operators import add_operator, status_of
+from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.coordinator.records import CLUSTER, node
-from tests.support.coordinator.world import LONG, World
 from tests.support.servers import prometheus
 from tests.support.servers.processes import eventually, free_ports, run_process
 
 
 @dataclass
 class Served:
-    world: World
+    loopback: Loopback
     election: LeaderElection
     endpoint: Endpoint
 
     def context(self, who: Identity | None) -> ssl.SSLContext:
-        context = tls.client_context(self.world.operator.ca)
+        context = tls.client_context(self.loopback.operator.ca)
         if who is not None:
             with tempfile.NamedTemporaryFile("w") as file:
                 file.write(who.certificate + who.key)
@@ -64,19 +64,14 @@ class Served:
         async with httpx.AsyncClient(verify=self.context(who), trust_env=False, timeout=LONG) as client:
             return await client.request(method, f"https://127.0.0.1:{self.endpoint.port}{path}", headers=headers)
 
-    def admin_config(self) -> Path:
-        config = self.world.directory / "kfctl.json"
-        credentials.save(config, credentials.admitted(self.world.fleet_address, self.world.operator))
-        return config
-
 
 @contextlib.asynccontextmanager
-async def start(world: World, port: int = 0) -> AsyncIterator[Served]:
+async def start(loopback: Loopback, port: int = 0) -> AsyncIterator[Served]:
     election = LeaderElection(
-        world.directory / "state", "127.0.0.1", lambda _: world.coordinator, world.directory / "-"
+        loopback.directory / "state", "127.0.0.1", lambda _: loopback.coordinator, loopback.directory / "-"
     )
-    election.serving, election.server = world.coordinator, world.server
-    served = Served(world, election, Endpoint(election, port))
+    election.serving, election.server = loopback.coordinator, loopback.server
+    served = Served(loopback, election, Endpoint(election, port))
     task = asyncio.create_task(Supervisor(time_scale=0.01).run(served.endpoint))
     try:
         yield served
@@ -87,37 +82,37 @@ async def start(world: World, port: int = 0) -> AsyncIterator[Served]:
 
 
 @pytest.fixture
-async def served(world: World, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
+async def served(loopback: Loopback, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Served]:
     monkeypatch.setattr(endpoint, "REUSE_S_PER_BYTE", 0.0)
-    async with start(world) as result:
+    async with start(loopback) as result:
         await within(LONG, result.endpoint.listening.wait())
         monkeypatch.setattr(paths, "METRICS_PORT", result.endpoint.port)
         yield result
 
 
 async def test_only_a_current_operator_reads_metrics(served: Served) -> None:
-    world = served.world
-    host, viewer, key = await node(world), add_operator(world, "viewer", "viewer"), identity.new_key()
+    loopback = served.loopback
+    host, viewer, key = await node(loopback), loopback.add_operator("viewer", "viewer"), identity.new_key()
     request = identity.new_csr(key, "")
     foreign = CertificateAuthority.from_key(identity.new_key(), "other").sign(request, "viewer", (identity.OPERATORS,))
     for who in (None, Identity(key, foreign, "")):
         with pytest.raises((httpx.TransportError, ssl.SSLError)):
             await served.get(who)
-    other_key = Identity(key, world.coordinator.pki.fleet_ca.sign(request, "viewer", (identity.OPERATORS,)), "")
+    other_key = Identity(key, loopback.coordinator.pki.fleet_ca.sign(request, "viewer", (identity.OPERATORS,)), "")
     assert [(await served.get(who)).status_code for who in (host.identity, other_key, viewer)] == [403, 403, 200]
     assert (await served.get(viewer, "/")).status_code == 404
     assert [(await served.get(viewer, method=each)).status_code for each in ("POST", "HEAD")] == [405, 405]
-    world.coordinator.records.delete_operator("viewer")
+    loopback.coordinator.records.delete_operator("viewer")
     refused = await served.get(viewer)
     assert refused.status_code == 403
     assert "kubefort_" not in refused.text
 
 
 async def test_follower_reports_only_itself_and_honors_revocation(served: Served) -> None:
-    world, directory = served.world, served.election.directory
-    await node(world)
-    viewer = add_operator(world, "viewer", "viewer")
-    await world.stop()
+    loopback, directory = served.loopback, served.election.directory
+    await node(loopback)
+    viewer = loopback.add_operator("viewer", "viewer")
+    await loopback.stop()
     served.election.serving = served.election.server = None
     move(directory, paths.DATABASE, paths.REPLICA)
     text = (await served.get(viewer)).text
@@ -128,21 +123,21 @@ async def test_follower_reports_only_itself_and_honors_revocation(served: Served
         Records(store).delete_operator("viewer")
     assert (await served.get(viewer)).status_code == 403
     move(directory, paths.REPLICA, paths.DATABASE)
-    await world.start()
+    await loopback.start()
 
 
 async def test_only_a_control_plane_host_reads_the_status_of_a_follower(
     served: Served, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    world, election = served.world, served.election
-    host = await node(world)
+    loopback, election = served.loopback, served.election
+    host = await node(loopback)
     monkeypatch.setattr(paths, "IDENTITY", tmp_path / "identity")
     assert host.identity is not None
     host.identity.save(paths.IDENTITY)
-    world.coordinator.publisher.update_host(host.name, role="worker")
+    loopback.coordinator.publisher.update_host(host.name, role="worker")
     assert (await probes.ask("127.0.0.1", "")).rejects
-    world.coordinator.publisher.update_host(host.name, role="control-plane")
-    await world.stop()
+    loopback.coordinator.publisher.update_host(host.name, role="control-plane")
+    await loopback.stop()
     election.serving = election.server = None
     move(election.directory, paths.DATABASE, paths.REPLICA)
     for election.sees_leader in (False, True):
@@ -150,21 +145,24 @@ async def test_only_a_control_plane_host_reads_the_status_of_a_follower(
         assert status is not None
         assert ([*status.control_planes], status.sees_leader) == ([host.name], election.sees_leader)
     move(election.directory, paths.REPLICA, paths.DATABASE)
-    await world.start()
+    await loopback.start()
 
 
 async def test_calls_and_drift_are_counted_and_a_removed_host_vanishes(served: Served) -> None:
-    world = served.world
-    host = await node(world)
-    async with world.control() as stub:
-        await status_of(stub.DeleteToken(control_pb2.DeleteTokenRequest(id="nosuch")))
+    loopback = served.loopback
+    host = await node(loopback)
+    async with loopback.control() as stub:
+        with pytest.raises(grpc.aio.AioRpcError):
+            await stub.DeleteToken(control_pb2.DeleteTokenRequest(id="nosuch"))
     async with host.stub() as stub:
         call = stub.Connect()
         await call.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))
         for reason in ("ChangeApplied", "DriftRepaired", "DriftRepaired"):
             await call.write(fleet_pb2.ConnectRequest(event=document.encode(Event(time.time(), "", reason, "x"))))
-        await world.until(lambda: sum(each.source == "agent" for _, each in world.coordinator.records.events()) == 3)
-        text = (await served.get(world.operator, **{"Accept-Encoding": "identity"})).text
+        await loopback.until(
+            lambda: sum(each.source == "agent" for _, each in loopback.coordinator.records.events()) == 3
+        )
+        text = (await served.get(loopback.operator, **{"Accept-Encoding": "identity"})).text
     await asyncio.to_thread(prometheus.promtool, "check", "metrics", stdin=text)
     assert {
         "kubefort_coordinator_leader 1.0",
@@ -176,8 +174,8 @@ async def test_calls_and_drift_are_counted_and_a_removed_host_vanishes(served: S
         'kubefort_coordinator_unary_rpcs_finished_total{method="DeleteToken"} 1.0',
         'kubefort_coordinator_rpc_errors_total{code="PERMISSION_DENIED",method="DeleteToken"} 1.0',
     } <= {*text.splitlines()}
-    world.coordinator.records.delete_host("w-1")
-    assert "w-1" not in (await served.get(world.operator)).text
+    loopback.coordinator.records.delete_host("w-1")
+    assert "w-1" not in (await served.get(loopback.operator)).text
 
 
 async def test_idle_and_malformed_clients_do_not_lock_out_a_scrape(served: Served) -> None:
@@ -188,24 +186,26 @@ async def test_idle_and_malformed_clients_do_not_lock_out_a_scrape(served: Serve
             client.send((b"", b"\x16", b"GET /metrics HTTP/1.1\r\n\r\n")[number % 3])
             await asyncio.sleep(0)
         for request in (b"\0\r\n\r\n", b"GET /" + b"a" * 20_000):
-            reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=served.context(served.world.operator))
+            reader, writer = await asyncio.open_connection(
+                "127.0.0.1", port, ssl=served.context(served.loopback.operator)
+            )
             writer.write(request)
             with contextlib.suppress(ConnectionError):
                 assert await within(LONG, reader.read()) == b""
             writer.transport.abort()
-        assert (await served.get(served.world.operator)).status_code == 200
+        assert (await served.get(served.loopback.operator)).status_code == 200
         handlers = [each for each in asyncio.all_tasks() if "Endpoint._handle" in repr(each.get_coro())]
         assert 0 < len(handlers) <= endpoint.LIMITS.slots
 
 
-async def test_taken_port_is_retried(world: World) -> None:
+async def test_taken_port_is_retried(loopback: Loopback) -> None:
     taken = socket.create_server(("127.0.0.1", 0))
-    async with start(world, taken.getsockname()[1]) as served:
-        await world.token()
+    async with start(loopback, taken.getsockname()[1]) as served:
+        await loopback.token()
         assert not served.endpoint.listening.is_set()
         taken.close()
         await within(LONG, served.endpoint.listening.wait())
-        assert (await served.get(world.operator)).status_code == 200
+        assert (await served.get(loopback.operator)).status_code == 200
 
 
 async def test_idle_coordinator_does_not_import_the_library() -> None:
@@ -214,7 +214,7 @@ async def test_idle_coordinator_does_not_import_the_library() -> None:
 
 
 async def test_setup_renews_and_exports_only_a_viewers_key(served: Served, tmp_path: Path) -> None:
-    config, directory, records = served.admin_config(), tmp_path / "scrape", served.world.coordinator.records
+    config, directory, records = served.loopback.config, tmp_path / "scrape", served.loopback.coordinator.records
     await metrics.setup(config, directory, "prometheus", "", dry_run=True)
     assert not directory.exists()
     assert records.operator("prometheus") is None
@@ -237,8 +237,8 @@ async def test_setup_renews_and_exports_only_a_viewers_key(served: Served, tmp_p
 
 @pytest.mark.slow
 async def test_prometheus_keeps_scraping_through_a_rotation_of_the_fleet_ca(served: Served, tmp_path: Path) -> None:
-    served.world.coordinator.records.put_cluster(CLUSTER)
-    config, directory, address = served.admin_config(), tmp_path / "scrape", f"127.0.0.1:{free_ports(1)[0]}"
+    served.loopback.coordinator.records.put_cluster(CLUSTER)
+    config, directory, address = served.loopback.config, tmp_path / "scrape", f"127.0.0.1:{free_ports(1)[0]}"
     done = await metrics.setup(config, directory, "prometheus", "", dry_run=False)
     settings = f"rule_files: [{json.dumps(str(prometheus.RULES))}]\n{done.config.replace('15s', '1s')}"
     (tmp_path / "prometheus.yml").write_text(settings)
@@ -261,7 +261,7 @@ async def test_prometheus_keeps_scraping_through_a_rotation_of_the_fleet_ca(serv
         await scraped(1)
         await metrics.setup(config, directory, "prometheus", "", dry_run=False)
         await perform(config, "rotate-fleet-ca", RotateFleetCAArguments(), LONG, "json")
-        assert served.world.coordinator.records.fleet_ca().version == 2
+        assert served.loopback.coordinator.records.fleet_ca().version == 2
         await scraped(1)
-        served.world.coordinator.records.delete_operator("prometheus")
+        served.loopback.coordinator.records.delete_operator("prometheus")
         await scraped(0)

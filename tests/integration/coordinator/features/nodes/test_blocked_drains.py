@@ -1,260 +1,256 @@
 """No drain evicts a pod that cannot be recreated, no repair waits for that, and a plan lists all that will block."""
 
-from collections.abc import AsyncIterator
-from pathlib import Path
-from typing import Any
-
-import grpc.aio
 import pytest
 import yaml
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kubefort.diagnosis.cluster import diagnose
-from kubefort.errors import Unavailable
+from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
     DrainSettings,
     Loss,
     NodeArguments,
     ResetArguments,
+    UpgradeArguments,
 )
 from kubefort.model.operations.reboot import RebootArguments
 from kubefort_coordinator.core import hooks
-from kubefort_coordinator.core.clients.kubernetes import volumes
-from kubefort_coordinator.core.clients.kubernetes.client import ApiRefusal
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT
 from kubefort_coordinator.features.nodes import blockers
-from msgspec.structs import replace
 
-from tests.support.coordinator.running import QUICK_GATE, Running
-from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster, options, pod, upgrade, with_both_bundles
+from tests.explore import rest
+from tests.explore.objects import budget, cordons, evictions, pod
+from tests.explore.templates import NEW, OLD
 from tests.support.paths import REPOSITORY
 
-HOSTS = ("cp-1", "w-1", "w-2")
-DEAD = ApiRefusal(500, "InternalError", 'failed calling webhook "gone.example.org"', {})
+HOSTS = ("cp1", "w1", "w2")
+WEBHOOK_ERROR = 'failed calling webhook "gone.example.org"'
+DEAD = rest.status(500, "InternalError", WEBHOOK_ERROR)
 AT_ONCE = DrainSettings(0.0)
+SCRATCH = [{"name": "a", "emptyDir": {}}]
+NOT_READY = {"status": {"conditions": [{"type": "Ready", "status": "False", "message": "gone"}]}}
+STILL_ATTACHED = yaml.safe_load((REPOSITORY / "tests/data/maintenance/volume-still-attached.yaml").read_text())
 
 
-@pytest.fixture
-async def running(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
-    async with with_both_bundles(directory, monkeypatch) as served:
-        await cluster(served, tuple(each for each in ENTRIES if each.name in HOSTS))
-        served.fakes.kubernetes.refusals["default"] = DEAD
-        yield served
+class Webhook:
+    """Answers each new pod of the namespace "default" with `refusal`, unless that is None."""
+
+    def __init__(self, cluster, refusal=DEAD):
+        self.refusal = refusal
+        cluster.intercept(self._admit)
+
+    def _admit(self, request):
+        return (
+            self.refusal
+            if (request.method, request.target.path) == ("POST", "/api/v1/namespaces/default/pods")
+            else None
+        )
 
 
-def requests(drain: DrainSettings) -> dict[str, Any]:
-    """Return a request of each kind that drains w-1."""
+def requests(drain, rebooted=()):
+    """Return a request of each kind that drains w1."""
     return {
-        "drain": NodeArguments("w-1", drain),
-        "reset": ResetArguments("w-1", drain=drain),
-        "reboot": RebootArguments(all=True, drain=drain, gate=QUICK_GATE),
-        "upgrade": options(HOSTS, drain=drain),
-        "upgrade-component": ComponentUpgradeArguments(
-            "1.7.27-1", drain, component="containerd", hosts=HOSTS, gate=QUICK_GATE
-        ),
+        "drain": NodeArguments("w1", drain),
+        "reset": ResetArguments("w1", drain=drain),
+        "reboot": RebootArguments(hosts=rebooted, all=not rebooted, drain=drain),
+        "upgrade": UpgradeArguments(NEW, drain, hosts=HOSTS),
+        "upgrade-component": ComponentUpgradeArguments("1.7.27-1", drain, component="containerd", hosts=HOSTS),
     }
 
 
+def add(cluster, *objects):
+    for added in objects:
+        cluster.api.add(added)
+
+
+def applications(cluster):
+    return [running["metadata"]["name"] for running in cluster.api.all("pods", "default")]
+
+
 @pytest.mark.parametrize("kind", requests(AT_ONCE))
-async def test_nothing_is_evicted_while_pods_cannot_be_created(running: Running, kind: str) -> None:
-    api, request = running.fakes.kubernetes, requests(DrainSettings(0.0, "delete", True, True))[kind]
-    if kind == "reboot":
-        request = replace(request, all=False, hosts=("w-1",))
-        host = running.world.host_named("w-1")
-        host.fault = lambda spec, status: replace(status, boot_id="one", reboot_required=())
-        running.world.coordinator.publisher.publish(force=["w-1"])
-        session = running.world.coordinator.sessions.session("w-1")
-        await running.world.until(lambda: session.status is not None and session.status.boot_id == "one")
-    exempt = pod("dns", "w-1")
-    exempt["metadata"]["namespace"] = "kube-system"
-    api.pods += [exempt, pod("database", "w-1", "StatefulSet")]
-    plan = await running.start(kind, request, dry_run=True)
-    assert ["default/database" in each for each in plan.warnings if DEAD.message in each] == [True]
-    state = await running.end((await running.start(kind, request)).id)
+def test_nothing_is_evicted_while_pods_cannot_be_created(cluster, kind):
+    Webhook(cluster)
+    add(cluster, pod("dns", "w1", namespace="kube-system"), pod("database", "w1", "StatefulSet"))
+    request = requests(DrainSettings(0.0, "delete", True, True), rebooted=("w1",))[kind]
+    plan = cluster.start(kind, request, dry_run=True)
+    assert ["default/database" in warning for warning in plan.warnings if WEBHOOK_ERROR in warning] == [True]
+    state = cluster.run(kind, request)
     status = "failed" if kind in ("drain", "reset") else "paused"
-    assert (state.status, DEAD.message in state.error, len(api.pods)) == (status, True, 2)
-    assert ("cordon w-1" in api.log) == (kind == "drain")
+    assert (state.status, WEBHOOK_ERROR in state.error, applications(cluster)) == (status, True, ["database"])
+    assert cluster.api.get("pods", "dns", "kube-system")
+    assert ("cordon w1" in cordons(cluster.writes)) == (kind == "drain")
 
 
-async def test_a_drain_waits_for_the_webhook_and_checks_again_between_evictions(running: Running) -> None:
-    api, runner = running.fakes.kubernetes, running.world.server.runner
-    api.pods += [pod("a", "w-1"), pod("b", "w-1")]
-    api.budgets["b"] = "no"
-    id = (await running.start("drain", NodeArguments("w-1"))).id
+def test_a_drain_waits_for_the_webhook_and_checks_again_between_evictions(cluster):
+    webhook = Webhook(cluster)
+    add(cluster, pod("a", "w1"), pod("b", "w1"), budget("b"))
 
-    def waits() -> bool:
-        return DEAD.message in runner.state(id).phases[0].waiting_for
+    def waiting_for():
+        return cluster.operation().phases[0].waiting_for
 
-    def break_again() -> None:
-        api.refusals["default"] = DEAD
-        api.on_evict = lambda: None
+    def break_again(request):
+        if str(request) == "POST pods/a/eviction" and not request.is_dry_run:
+            webhook.refusal = DEAD
 
-    await running.world.until(waits)
-    api.on_evict = break_again
-    api.refusals.clear()
-    await running.world.until(lambda: "evict a" in api.log and waits() and "default/a" not in str(runner.state(id)))
-    api.budgets.clear()
-    api.refusals.clear()
-    assert ((await running.end(id)).status, api.pods) == ("succeeded", [])
+    cluster.intercept(break_again)
+    cluster.start("drain", NodeArguments("w1"))
+    cluster.wait_until(lambda: WEBHOOK_ERROR in waiting_for())
+    assert evictions(cluster.writes) == []
+    webhook.refusal = None
+    cluster.wait_until(lambda: WEBHOOK_ERROR in waiting_for() and "default/a" not in waiting_for())
+    assert applications(cluster) == ["b"]
+    cluster.api.remove("poddisruptionbudgets", "b", "default")
+    webhook.refusal = None
+    assert (cluster.finish().status, applications(cluster)) == ("succeeded", [])
 
 
-async def test_only_maintenance_needs_the_pods_of_daemonsets(running: Running) -> None:
-    running.fakes.kubernetes.pods.append(pod("proxy", "cp-1", "DaemonSet"))
-    assert DEAD.message in (await upgrade(running, options(HOSTS, drain=AT_ONCE))).error
-    assert await blockers.await_admission(running.world.coordinator, hooks.PlannedDrain(("cp-1",), AT_ONCE)) is None
+def test_only_maintenance_needs_the_pods_of_daemonsets(cluster):
+    Webhook(cluster)
+    add(cluster, pod("proxy", "cp1", "DaemonSet"))
+    assert WEBHOOK_ERROR in cluster.run("upgrade", requests(AT_ONCE)["upgrade"]).error
+    assert cluster.do(blockers.await_admission(cluster.coordinator, hooks.PlannedDrain(("cp1",), AT_ONCE))) is None
 
 
 @pytest.mark.parametrize("case", ["forced removal", "flag", "dead node", "rollback"])
-async def test_a_repair_does_not_wait_for_the_webhook(running: Running, case: str) -> None:
-    api = running.fakes.kubernetes
+def test_a_repair_does_not_wait_for_the_webhook(cluster, case):
     if case == "rollback":
-        assert (await upgrade(running, options(HOSTS))).status == "succeeded"
-    api.pods.append(pod("database", "w-1"))
-    api.not_ready = "gone" if case == "dead node" else ""
+        assert cluster.run("upgrade", UpgradeArguments(NEW, hosts=HOSTS)).status == "succeeded"
+    if case == "dead node":
+        cluster.api.pin("nodes", cluster.node("w1"), NOT_READY)
+    Webhook(cluster)
+    add(cluster, pod("database", "w1"))
     kind, request = {
-        "forced removal": ("reset", ResetArguments("w-1", True, DrainSettings())),
-        "flag": ("drain", NodeArguments("w-1", DrainSettings(ignore_admission_errors=True))),
-        "dead node": ("drain", NodeArguments("w-1")),
-        "rollback": ("upgrade", options(HOSTS, version=OLD, rollback=True)),
+        "forced removal": ("reset", ResetArguments("w1", True, DrainSettings())),
+        "flag": ("drain", NodeArguments("w1", DrainSettings(ignore_admission_errors=True))),
+        "dead node": ("drain", NodeArguments("w1")),
+        "rollback": ("upgrade", UpgradeArguments(OLD, hosts=HOSTS, rollback=True)),
     }[case]
-    assert ((await running.end((await running.start(kind, request)).id)).status, api.pods) == ("succeeded", [])
+    assert (cluster.run(kind, request).status, applications(cluster)) == ("succeeded", [])
+    assert "database" in evictions(cluster.writes)
 
 
 @pytest.mark.parametrize("few", [20, 0])
-async def test_a_plan_lists_the_blockers_of_all_hosts(
-    running: Running, monkeypatch: pytest.MonkeyPatch, few: int
-) -> None:
+def test_a_plan_lists_the_blockers_of_all_hosts(cluster, monkeypatch, few):
     monkeypatch.setattr(blockers, "FEW_HOSTS", few)
-    api, scratch = running.fakes.kubernetes, [{"name": "a", "emptyDir": {}}]
-    api.refusals.clear()
-    api.pods += [pod("cache", "w-2", volumes=scratch), pod("bare", "w-1", "", volumes=scratch), pod("guarded", "w-2")]
-    api.pods += [pod("fine", "w-1"), pod("agent", "w-1", "DaemonSet", volumes=scratch)]
-    api.budgets["guarded"] = "no"
+    add(cluster, pod("cache", "w2", volumes=SCRATCH), pod("bare", "w1", "", volumes=SCRATCH))
+    add(cluster, pod("guarded", "w2"), budget("guarded"))
+    add(cluster, pod("fine", "w1"), pod("agent", "w1", "DaemonSet", volumes=SCRATCH))
 
-    async def listed(kind: str, settings: DrainSettings) -> list[str]:
-        warnings = (await running.start(kind, requests(settings)[kind], dry_run=True)).warnings
-        names = (each["metadata"]["name"] for each in api.pods)
-        return [name for name in names for line in warnings if f"default/{name}" in line]
+    def listed(kind, settings):
+        warnings = cluster.start(kind, requests(settings)[kind], dry_run=True).warnings
+        return [name for name in applications(cluster) for line in warnings if f"default/{name}" in line]
 
     for kind in ("reboot", "upgrade", "upgrade-component"):
-        assert await listed(kind, DrainSettings()) == ["bare", "guarded"]
-        assert await listed(kind, DrainSettings(delete_emptydir_data=True)) == ["bare", "guarded"]
-    assert await listed("drain", DrainSettings()) == await listed("reset", DrainSettings()) == ["bare"]
-    assert api.log == []
+        assert listed(kind, DrainSettings()) == ["bare", "guarded"]
+        assert listed(kind, DrainSettings(delete_emptydir_data=True)) == ["bare", "guarded"]
+    assert listed("drain", DrainSettings()) == listed("reset", DrainSettings()) == ["bare"]
+    assert cluster.writes == []
 
 
-@pytest.mark.parametrize("kind", requests(AT_ONCE))
-async def test_a_plan_lists_the_emptydir_data_that_a_confirmation_covers(running: Running, kind: str) -> None:
-    api, scratch = running.fakes.kubernetes, [{"name": "a", "emptyDir": {}}]
-    api.refusals.clear()
-    api.pods += [pod(name, "w-1", volumes=scratch) for name in ("web-1", "web-2", "kept")]
-    api.pods += [pod("fine", "w-1"), pod("agent", "w-1", "DaemonSet", volumes=scratch)]
-    for each in api.pods[:2]:
-        each["metadata"]["ownerReferences"][0]["name"] = "web"
-    api.pods[2]["metadata"]["annotations"] = {SAFE_TO_EVICT: "false"}
+def test_a_plan_lists_the_emptydir_data_that_a_confirmation_covers(cluster):
+    for name in ("web-1", "web-2"):
+        replica = pod("web", "w1", volumes=SCRATCH)
+        replica["metadata"]["name"] = name
+        add(cluster, replica)
+    kept = pod("kept", "w1", volumes=SCRATCH)
+    kept["metadata"]["annotations"] = {SAFE_TO_EVICT: "false"}
+    add(cluster, kept, pod("fine", "w1"), pod("agent", "w1", "DaemonSet", volumes=SCRATCH))
+
     for settings in (DrainSettings(), DrainSettings(confirmed=True)):
-        plan = await running.start(kind, requests(settings)[kind], dry_run=True)
-        assert plan.losses == (Loss("emptydir", "pods default/web-1, default/web-2 of ReplicaSet web"),)
-        assert ["default/kept" in each for each in plan.warnings if "default/" in each] == [True]
-    plan = await running.start(kind, requests(DrainSettings(delete_emptydir_data=True))[kind], dry_run=True)
-    assert (plan.losses, [each for each in plan.warnings if "default/" in each]) == ((), [])
+        for kind, request in requests(settings).items():
+            plan = cluster.start(kind, request, dry_run=True)
+            assert plan.losses == (Loss("emptydir", "pods default/web-1, default/web-2 of ReplicaSet web"),), kind
+            assert ["default/kept" in line for line in plan.warnings if "default/" in line] == [True], kind
+    for kind, request in requests(DrainSettings(delete_emptydir_data=True)).items():
+        plan = cluster.start(kind, request, dry_run=True)
+        assert (plan.losses, [line for line in plan.warnings if "default/" in line]) == ((), []), kind
 
 
-async def test_pods_that_were_not_read_are_a_loss(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pods_that_were_not_read_are_a_loss(cluster, monkeypatch):
     monkeypatch.setattr(blockers, "FEW_HOSTS", 0)
     monkeypatch.setattr(blockers, "MAX_PODS", 0)
-    plan = await running.start("drain", NodeArguments("w-1"), dry_run=True)
-    assert [each.kind for each in plan.losses] == ["unchecked"]
+    plan = cluster.start("drain", NodeArguments("w1"), dry_run=True)
+    assert [loss.kind for loss in plan.losses] == ["unchecked"]
 
 
-@pytest.mark.parametrize("kind", ["drain", "reset"])
-async def test_ignored_workloads_are_validated(running: Running, kind: str) -> None:
-    request = requests(DrainSettings(ignored_workloads=("not/a/pattern",)))[kind]
-    with pytest.raises(grpc.aio.AioRpcError) as raised:
-        await running.start(kind, request)
-    assert raised.value.code() == grpc.StatusCode.INVALID_ARGUMENT
+def test_ignored_workloads_are_validated(cluster):
+    for kind in ("drain", "reset"):
+        with pytest.raises(InvalidInput):
+            cluster.start(kind, requests(DrainSettings(ignored_workloads=("not/a/pattern",)))[kind])
 
 
-async def test_a_repeated_request_follows_a_confirmed_drain(running: Running) -> None:
-    running.fakes.kubernetes.pods.append(pod("web", "w-1"))
-    first = await running.start("drain", NodeArguments("w-1", DrainSettings(confirmed=True)))
-    assert (await running.start("drain", NodeArguments("w-1", DrainSettings()))).id == first.id
+def test_a_repeated_request_follows_a_confirmed_drain(cluster):
+    Webhook(cluster)
+    add(cluster, pod("web", "w1"))
+    first = cluster.start("drain", NodeArguments("w1", DrainSettings(confirmed=True)))
+    assert cluster.start("drain", NodeArguments("w1", DrainSettings())).id == first.id
 
 
 @pytest.mark.parametrize("kind", ["reset", "reboot"])
-async def test_a_node_stays_while_a_volume_is_attached(running: Running, kind: str) -> None:
-    api, coordinator = running.fakes.kubernetes, running.world.coordinator
-    api.listed.append(yaml.safe_load((REPOSITORY / "tests/data/maintenance/volume-still-attached.yaml").read_text()))
-    running.world.host_named("w-1").fault = lambda spec, status: replace(status, boot_id="one", reboot_required=())
-    coordinator.publisher.publish(force=["w-1"])
-    session = coordinator.sessions.session("w-1")
-    await running.world.until(lambda: session.status is not None and session.status.boot_id == "one")
-    request = requests(AT_ONCE)[kind]
-    request = replace(request, all=False, hosts=("w-1",)) if kind == "reboot" else request
-    state = await running.end((await running.start(kind, request)).id)
-    assert (state.status, "volume data" in state.error, api.deleted) == ("failed", True, [])
+def test_a_node_stays_while_a_volume_is_attached(cluster, kind):
+    add(cluster, STILL_ATTACHED)
+    state = cluster.run(kind, requests(AT_ONCE, rebooted=("w1",))[kind])
+    assert (state.status, "volume data" in state.error) == ("failed", True)
+    assert cluster.node("w1")["status"]["nodeInfo"]["bootID"] == "boot-1"
 
 
-async def test_a_plan_is_bounded_and_says_what_it_has_not_checked(running: Running) -> None:
-    api, coordinator = running.fakes.kubernetes, running.world.coordinator
-    step = hooks.PlannedDrain(HOSTS, DrainSettings(ignore_admission_errors=True))
-    api.pods += [pod(f"bare-{number}", "w-1", "") for number in range(100)]
-    assert len(await blockers.for_plan(coordinator, step)) == blockers.SHOWN + 1
+def test_a_plan_is_bounded_and_says_what_it_has_not_checked(cluster):
+    step = hooks.PlannedDrain(("w1",), DrainSettings(ignore_admission_errors=True))
+    names = [f"bare-{number}" for number in range(blockers.SHOWN + 5)]
+    add(cluster, *(pod(name, "w1", "") for name in names))
+    assert len(cluster.do(blockers.for_plan(cluster.coordinator, step))) == blockers.SHOWN + 1
 
-    async def fail(wanted: dict[str, Any], user: str = "") -> None:
-        raise Unavailable("off")
+    def fail_dry_runs(request):
+        if request.is_dry_run and request.target.resource == "pods":
+            raise Unavailable("off")
 
-    api.pods[:], api.dry_run = [pod("web", "w-1")], fail  # type: ignore[method-assign]
-    assert ["default/web" in str(each) for each in await blockers.for_plan(coordinator, step)] == [True]
-
-
-@pytest.mark.parametrize(("refusal", "severity"), [(DEAD, "error"), (ApiRefusal(403, "", "policy", {}), "warning")])
-async def test_doctor_names_what_refuses_pods(running: Running, refusal: ApiRefusal, severity: str) -> None:
-    api = running.fakes.kubernetes
-    api.pods.append(pod("database", "w-1"))
-    api.pods[0]["metadata"]["ownerReferences"][0]["name"] = "database"
-    api.refusals["default"] = refusal
-    async with Client(credentials.admitted(running.world.fleet_address, running.world.operator)) as client:
-        found = diagnose(await client.checked_overview(thorough=True))
-    (problem,) = (each for each in found if each.reason == "PodNotReplaceable")
-    assert (problem.severity, problem.detail) == (severity, refusal.message)
+    for name in names:
+        cluster.api.remove("pods", name, "default")
+    add(cluster, pod("web", "w1"))
+    cluster.intercept(fail_dry_runs)
+    assert ["default/web" in str(line) for line in cluster.do(blockers.for_plan(cluster.coordinator, step))] == [True]
 
 
-@pytest.mark.parametrize(
-    ("refusal", "may_wait"),
-    [
-        (ApiRefusal(429, "", "the webhook migrates the pod", {}), True),
-        (ApiRefusal(500, "", "the webhook restarts the pod itself", {}), True),
-        (ApiRefusal(429, "TooManyRequests", "a budget", {"causes": [{"reason": "DisruptionBudget"}]}), False),
-        (ApiRefusal(422, "Invalid", "a policy", {}), False),
+@pytest.mark.parametrize(("refusal", "severity"), [(DEAD, "error"), (rest.status(403, "", "policy"), "warning")])
+def test_doctor_names_what_refuses_pods(cluster, refusal, severity):
+    async def examine():
+        async with Client(credentials.read(cluster.admin_config)) as client:
+            return diagnose(await client.checked_overview(thorough=True))
+
+    Webhook(cluster, refusal)
+    add(cluster, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}}, pod("database", "w1"))
+    (problem,) = (problem for problem in cluster.do(examine) if problem.reason == "PodNotReplaceable")
+    assert (problem.severity, problem.detail) == (severity, refusal[1]["message"])
+
+
+def test_a_drain_may_only_wait_for_a_webhook_that_denies_an_eviction(cluster):
+    code, by_budget = rest.status(429, "TooManyRequests", "a budget")
+    by_budget["details"] = {"causes": [{"reason": "DisruptionBudget"}]}
+    add(cluster, pod("vm", "w1"))
+    for refusal, may_wait in (
+        (rest.status(429, "", "the webhook migrates the pod"), True),
+        (rest.status(500, "", "the webhook restarts the pod itself"), True),
+        ((code, by_budget), False),
+        (rest.status(422, "Invalid", "a policy"), False),
         (DEAD, False),
-    ],
-)
-async def test_a_drain_may_only_wait_for_a_webhook_that_denies_an_eviction(
-    running: Running, monkeypatch: pytest.MonkeyPatch, refusal: ApiRefusal, *, may_wait: bool
-) -> None:
-    async def dry_run(api: object, wanted: dict[str, Any], user: str = "") -> ApiRefusal | None:
-        return refusal if wanted["kind"] == "Eviction" else None
-
-    monkeypatch.setattr(type(running.fakes.kubernetes), "dry_run", dry_run)
-    running.fakes.kubernetes.pods.append(pod("vm", "w-1"))
-    plan = await running.start("drain", NodeArguments("w-1"), dry_run=True)
-    (warning,) = [line for line in plan.warnings if "default/vm" in line]
-    assert ("may wait" in warning, "will stop" in warning) == (may_wait, not may_wait)
+    ):
+        undo = cluster.intercept(
+            lambda request, refusal=refusal: refusal if request.target.part == "eviction" else None
+        )
+        plan = cluster.start("drain", NodeArguments("w1"), dry_run=True)
+        (warning,) = [line for line in plan.warnings if "default/vm" in line]
+        assert ("may wait" in warning, "will stop" in warning) == (may_wait, not may_wait), refusal
+        undo()
 
 
-@pytest.mark.parametrize("kind", requests(AT_ONCE))
-async def test_a_plan_names_the_orphaned_attachment_that_it_would_wait_for(
-    running: Running, monkeypatch: pytest.MonkeyPatch, kind: str
-) -> None:
-    async def bound_to(api: object, pods: object) -> set[str]:
-        return {"pv-used"}
-
-    monkeypatch.setattr(volumes, "bound_to", bound_to)
+def test_a_plan_names_the_orphaned_attachment_that_it_would_wait_for(cluster):
     for name in ("pv-orphan", "pv-used"):
-        spec = {"nodeName": "w-1", "source": {"persistentVolumeName": name}}
-        running.fakes.kubernetes.listed.append({"kind": "VolumeAttachment", "spec": spec})
-    plan = await running.start(kind, requests(DrainSettings())[kind], dry_run=True)
-    text = "\n".join(plan.warnings)
-    assert ("pv-orphan" in text, "pv-used" in text) == (kind in ("reboot", "reset"), False)
+        spec = {"nodeName": "w1", "source": {"persistentVolumeName": name}}
+        add(cluster, STILL_ATTACHED | {"metadata": {"name": name}, "spec": spec})
+    claim = {"kind": "PersistentVolumeClaim", "metadata": {"name": "data"}, "spec": {"volumeName": "pv-used"}}
+    mounted = [{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]
+    add(cluster, {"apiVersion": "v1", **claim}, pod("database", "w1", volumes=mounted))
+    for kind, request in requests(DrainSettings()).items():
+        text = "\n".join(cluster.start(kind, request, dry_run=True).warnings)
+        assert ("pv-orphan" in text, "pv-used" in text) == (kind in ("reboot", "reset"), False), kind

@@ -7,27 +7,24 @@ from kubefort_coordinator.core.engine.phase import Done
 from kubefort_coordinator.features.service_addresses.pool import SetPool
 from msgspec.structs import replace
 
-from tests.support.coordinator.running import Running
 
+def test_only_a_new_pool_needs_the_consent_of_the_hosts_that_answer(cluster):
+    def recorded():
+        return cluster.coordinator.records.require_cluster().cluster.service_load_balancer
 
-async def test_only_a_new_pool_needs_the_consent_of_the_hosts_that_answer(running: Running) -> None:
-    def recorded() -> ServiceLoadBalancer | None:
-        return coordinator.records.require_cluster().cluster.service_load_balancer
+    def set_pool(wanted):
+        return cluster.do(SetPool(arguments=ServicePoolArguments(wanted)).run(cluster.coordinator))
 
-    await running.bootstrap()
-    coordinator, worker = running.world.coordinator, running.world.host_named("w-1")
     pool = ServiceLoadBalancer(("192.0.2.200",))
-    worker.preflight = (Check("VirtualIP-Subnet", "error", "cp-1 is behind a gateway"),)
-    state = await running.end((await running.start("service-pool", ServicePoolArguments(pool))).id)
-    assert (state.status, "w-1: [VirtualIP-Subnet]" in state.error, recorded()) == ("failed", True, None)
+    cluster.host("w1").preflight = (Check("VirtualIP-Subnet", "error", "cp1 is behind a gateway"),)
+    state = cluster.run("service-pool", ServicePoolArguments(pool))
+    assert (state.status, "w1: [VirtualIP-Subnet]" in state.error, recorded()) == ("failed", True, None)
 
-    await worker.stop()
-    done = await SetPool(arguments=ServicePoolArguments(pool)).run(coordinator)
+    cluster.stop_agent("w1")
+    done = set_pool(pool)
     assert isinstance(done, Done)
-    assert ("w-1: [VirtualIP]" in done.warnings, recorded()) == (True, pool)
+    assert ("w1: [VirtualIP]" in done.warnings, recorded()) == (True, pool)
 
-    worker.start()
-    await running.world.until(lambda: coordinator.sessions.session("w-1").connections > 0)
+    cluster.start_agent("w1")
     for wanted in (replace(pool, vrid=53), None):
-        assert await SetPool(arguments=ServicePoolArguments(wanted)).run(coordinator) == Done()
-        assert recorded() == wanted
+        assert (set_pool(wanted), recorded()) == (Done(), wanted)
