@@ -91,6 +91,7 @@ class Host:
 
     A test may set these:
         version, protocol: What the agent says of itself. "" is the version of this build.
+        clock_ahead_s: The error of the wall clock that its agent reports, and that its coordinator reads.
         other_facts: The fields of its Facts that differ from the usual ones.
         edit_status: Gets the newest spec and each status, and returns the status to report.
         on_apply: Gets each spec, before the host applies it.
@@ -129,6 +130,7 @@ class Host:
     orders: list[tuple[str, Any]] = field(default_factory=list)
     version: str = ""
     protocol: int = 1
+    clock_ahead_s: float = 0.0
     other_facts: dict[str, Any] = field(default_factory=dict)
     edit_status: Callable[[NodeSpec, NodeStatus], NodeStatus] | None = None
     on_apply: Callable[[NodeSpec], object] | None = None
@@ -136,6 +138,9 @@ class Host:
     is_mute: bool = False
     preflight: tuple[Check, ...] = ()
     answers: dict[str, Answer] = field(default_factory=dict)
+
+    def clock(self) -> float:
+        return time.time() + self.clock_ahead_s
 
     def has_file_with(self, content: str) -> bool:
         files = self.applied.cluster.files if self.applied else ()
@@ -161,7 +166,7 @@ class Host:
     def facts(self) -> Facts:
         machine_id = f"machine-{self.address.rpartition('.')[2]}"
         usual = Facts(self.name, machine_id, self.address, (self.address,), networks=("192.0.2.0/24",))
-        return replace(usual, **{"time": time.time(), **self.other_facts})
+        return replace(usual, **{"time": self.clock(), **self.other_facts})
 
     def kubelet(self, now: float) -> Kubelet:
         version = self.running[KUBELET].release if KUBELET in self.running else ""
@@ -247,7 +252,7 @@ class Agent:
         host, outbox = self.host, asyncio.Queue[Any]()
         self._outbox, self._reported = outbox, None
         held = host.routes or RouteTable(0, "")
-        hello = wire.Hello(version=host.version or __version__, protocol=host.protocol, time=time.time())
+        hello = wire.Hello(version=host.version or __version__, protocol=host.protocol, time=host.clock())
         hello.machine_id = host.facts.machine_id
         hello.routes.CopyFrom(wire.HeldRoutes(version=held.version, digest=held.digest))
         if host.spec:

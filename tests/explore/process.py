@@ -76,10 +76,10 @@ class CoordinatorProcess(HostProcess):
     async def _run(self, previous: CoordinatorProcess | None) -> None:
         if previous is not None:
             await previous._ended.wait()
-        directory, clock = self.path(paths.COORDINATOR), self._loop.time
+        directory = self.path(paths.COORDINATOR)
 
         def make(store: Store | None) -> Coordinator:
-            coordinator = Coordinator(directory, store, clock=clock, monotonic=clock)
+            coordinator = Coordinator(directory, store, clock=self.host.clock, monotonic=self._loop.time)
             install(coordinator, self.simulation.features)
             for hook in self.simulation.on_start:
                 hook(coordinator)
