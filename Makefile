@@ -17,6 +17,8 @@ export GIT_CONFIG_COUNT := 1
 export GIT_CONFIG_KEY_0 := safe.directory
 export GIT_CONFIG_VALUE_0 := $(CURDIR)
 endif
+# The targets start Python hundreds of times, and each start would compile the same modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 PYTHON := $(BIN)/python
 PIP_INSTALL := $(PYTHON) -m pip install --quiet --disable-pip-version-check
@@ -160,9 +162,9 @@ lint-schemas: $(READY)
 	$(PYTHON) packaging/schemas.py check
 
 # Limit each test process to 4 GiB, so that a memory leak fails the test instead of the machine.
-# Tests start Python hundreds of times and call fsync often, so cache bytecode, and keep their files in memory if they fit.
+# Tests call fsync often, so keep their files in memory if they fit.
 IN_MEMORY = $(shell findmnt -nbo AVAIL,OPTIONS /dev/shm 2>/dev/null | awk '$$1 > 4e9 && !/noexec/ { print "TMPDIR=/dev/shm"; exit }')
-PYTEST = ulimit -S -d 4194304 && env --unset=PYTHONDONTWRITEBYTECODE $(IN_MEMORY) $(BIN)/pytest -q -o tmp_path_retention_policy=failed
+PYTEST = ulimit -S -d 4194304 && $(IN_MEMORY) $(BIN)/pytest -q -o tmp_path_retention_policy=failed
 # Show a suite's output, and leave it in build/. tee must outlast Ctrl-C, because the suite then cleans up.
 REPORT = 2>&1 | { mkdir -p build/$@; tee --ignore-interrupts build/$@/report.txt; }
 PARALLEL := -n 2 --dist worksteal
@@ -179,7 +181,7 @@ integration: $(READY) apt-test ## Run the integration tests, with real binaries 
 .PHONY: long-integration
 long-integration: $(READY) apt-test ## Run the integration tests that are marked e2e, because their real processes take long (root)
 	$(NEEDS_ROOT)
-	$(PYTEST) -n 4 --dist worksteal --timeout 600 tests/integration -m "e2e and not slow and not alone"
+	$(PYTEST) -n 5 --dist load --maxschedchunk 1 --timeout 600 tests/integration -m "e2e and not slow and not alone"
 
 .PHONY: timing
 timing: $(READY) apt-test ## Run the integration tests that measure failover times, which need an idle machine (root)
@@ -187,7 +189,7 @@ timing: $(READY) apt-test ## Run the integration tests that measure failover tim
 	$(PYTEST) --timeout 300 tests/integration -m "alone and not slow"
 
 .PHONY: test
-test: check-test $(READY) ## Run lint, unit and integration (root, 10 to 20 minutes)
+test: check-test $(READY) ## Run lint, unit and integration (root)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) apt-test  # apt runs while mypy does
 	@$(MAKE) --no-print-directory unit integration
 
@@ -201,12 +203,12 @@ fuzz: $(READY) ## Fuzz the RPCs and parsers; variables: INPUTS (1000000), SEED
 
 .PHONY: explore
 explore: $(READY) ## Search for dead ends in a simulation; the last line is JSON; variables: SEQUENCES (2000), SEED, JOBS
-	@env --unset=PYTHONDONTWRITEBYTECODE PYTHONHASHSEED=0 $(PYTHON) -m tests.explore.machine
+	@PYTHONHASHSEED=0 $(PYTHON) -m tests.explore.machine
 
 .PHONY: parity
 parity: $(READY) ## Compare the generated files with kubeadm's, for the oldest and newest Kubernetes (root)
 	$(NEEDS_ROOT)
-	env --unset=PYTHONDONTWRITEBYTECODE $(BIN)/pytest -q --timeout 2400 tests/parity -m "not slow"
+	$(BIN)/pytest -q --timeout 2400 tests/parity -m "not slow"
 
 .PHONY: e2e
 e2e: $(READY) ## Run what CI runs on real hosts: parity, failover times, long integration tests, and the core of the release suite (root)

@@ -3,7 +3,7 @@
 def test_a_dead_worker_is_reported(cluster):
     cluster.power_off("w1")
     cluster.wait(60)
-    assert "w1" in cluster.kfctl("doctor").stdout
+    assert "w1" in cluster.kfctl("status").stdout
 """
 
 import contextlib
@@ -43,7 +43,7 @@ from tests.explore.process import HostProcess
 from tests.explore.shell import Shell
 from tests.explore.simulation import SHORTCUTS, Simulation
 
-PATIENCE_S = 4 * 3600.0
+LONGEST_WAIT_S = 4 * 3600.0
 """A test fails if what it waits for takes longer."""
 
 
@@ -137,7 +137,7 @@ class SimulatedCluster:
         with self._running():
             self._loop.run_for(seconds)
 
-    def wait_until(self, condition: Callable[[], object], within: float = PATIENCE_S) -> None:
+    def wait_until(self, condition: Callable[[], object], within: float = LONGEST_WAIT_S) -> None:
         with self._running():
             self._loop.run_for(within, lambda: bool(condition()))
         assert condition(), f"still false after {within:g} s; {self._unfinished()}"
@@ -156,7 +156,7 @@ class SimulatedCluster:
 
         task = self._loop.create_task(run(), context=HostProcess(self.simulation, self.simulation.leader).context())
         with self._running(exact=True):
-            self._loop.run_for(PATIENCE_S, task.done)
+            self._loop.run_for(LONGEST_WAIT_S, task.done)
         return task.result()
 
     def later(self, seconds: float, action: Callable[[], object]) -> None:

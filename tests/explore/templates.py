@@ -21,7 +21,7 @@ from tests.explore.simulation import ADDRESS, IN_MEMORY, VIP, State, next_noon, 
 OLD, NEW = "v1.35.6", "v1.36.2"
 RELEASES = {OLD: "3.6.13", NEW: "3.6.13"}
 
-_templates: dict[str, tuple[tempfile.TemporaryDirectory[str], bytes]] = {}
+_templates: dict[tuple[str, object], tuple[tempfile.TemporaryDirectory[str], bytes]] = {}
 
 
 def entries(control_planes: int, workers: int) -> tuple[HostEntry, ...]:
@@ -60,7 +60,7 @@ def simulate(
     """
     hosts = hosts or entries(control_planes, workers)
     always = ("cordons", "replicas") if replicated else ("cordons",)
-    shape = repr((hosts, replicated, releases, [type(feature) for feature in features], prepare, settings))
+    shape = repr((hosts, replicated, releases, [type(feature) for feature in features], settings)), prepare
     if shape not in _templates:
         template = tempfile.TemporaryDirectory(dir=IN_MEMORY)
         first = Host(hosts[0].name if hosts else "cp1", "192.0.2.1") if replicated else Host("coordinator", ADDRESS)
