@@ -1,25 +1,16 @@
 """No controller's failure ends the coordinator or other background work, and one that lasts is reported."""
 
 import asyncio
-from pathlib import Path
 
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.document import decode
 from kubefort.model.reports.overview import Overview
 from kubefort.system.supervisor import REPORT_AFTER, Supervisor
-from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.daemon.server import CONTROLLERS
-from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.host_failure import dead_hosts
 from kubefort_coordinator.features.registry import FEATURES
-
-from tests.explore.bundles import bundle
-from tests.support.coordinator.running import serving
-from tests.support.coordinator.upgrade import ENTRIES, OLD, cluster
-from tests.support.coordinator.world import LONG, World
 
 ALL = (*CONTROLLERS, *(kind for each in FEATURES for kind in each.controllers))
 
@@ -38,74 +29,57 @@ class Work:
         self.finished.append(call)
 
 
-async def reported(world: World) -> list[str]:
-    async with world.control() as stub:
-        answer = await stub.GetOverview(control_pb2.GetOverviewRequest(check_health=True), timeout=LONG)
-    health = decode(answer.overview, Overview, "overview").health
-    assert health is not None
+def reported(cluster):
+    health = decode(cluster.call("GetOverview", check_health=True).overview, Overview, "overview").health
     return [each.subject for each in health.problems if each.reason == "ControllerFailing"]
 
 
 @pytest.mark.parametrize("hangs", [False, True], ids=["raises", "hangs"])
-@pytest.mark.parametrize("kind", ALL, ids=lambda kind: kind.name)
-async def test_a_failing_controller_is_named_until_it_recovers(
-    directory: Path, monkeypatch: pytest.MonkeyPatch, kind: type[Controller], hangs: bool
-) -> None:
-    work = Work(None if hangs else KeyError("bug"))
-    monkeypatch.setattr(kind, "check", work)
-    monkeypatch.setattr(kind, "idle", Work())
-    monkeypatch.setattr(kind, "deadline_s", 0.01 if hangs else None)
-    async with serving(directory) as running:
-        world, supervisor = running.world, running.world.coordinator.memory(Supervisor)
-        supervisor.time_scale = 0.001
-        if not kind.essential and kind.name != "cordons":
-            world.start_controller(kind.name)
-        await world.until(lambda: bool(supervisor.failing))
-        assert await reported(world) == [kind.name]
+def test_a_failing_controller_is_named_until_it_recovers(simulate, monkeypatch, hangs):
+    cluster, works = simulate(0, 0), {}
+    for kind in ALL:
+        works[kind.name] = Work(None if hangs else KeyError("bug"))
+        monkeypatch.setattr(kind, "check", works[kind.name])
+        monkeypatch.setattr(kind, "idle", Work())
+        monkeypatch.setattr(kind, "deadline_s", 60.0 if hangs else None)
+    cluster.simulation.controllers = tuple(works)
+    cluster.crash_coordinator()
+    server, failing = cluster.simulation.server, cluster.coordinator.memory(Supervisor).failing
+    cluster.wait_until(lambda: failing.keys() == works.keys())
+
+    for name, work in sorted(works.items()):  # the subject of the finding is the first name
+        assert reported(cluster) == [name]
         work.fixed.set()
-        await world.until(lambda: not supervisor.failing)
+        cluster.wait_until(lambda name=name: name not in failing)
         assert work.finished == [1 if hangs else work.calls]  # the deadline has not cancelled the check
-        assert not any(each.done() for each in world.server._loops)
+    assert reported(cluster) == []
+    assert not any(task.done() for task in server._loops)
+    assert {error["watcher"] for error in cluster.take_errors()} <= works.keys()
 
 
-async def test_a_scheduled_job_stops_no_other_and_an_outage_is_no_failure(directory: Path) -> None:
+def test_a_scheduled_job_stops_no_other_and_an_outage_is_no_failure(simulate):
     jobs = {"bug": Work(KeyError("bug")), "hang": Work(), "outage": Work(Unavailable("no API server answers"))}
 
     class Jobs(Feature):
         schedule = jobs
 
-    async with serving(directory, features=(Jobs(),)) as running:
-        supervisor = running.world.coordinator.memory(Supervisor)
-        supervisor.time_scale = 0.001
-        running.world.start_controller("scheduler")
-        await running.world.until(lambda: min(jobs["bug"].calls, jobs["outage"].calls) > REPORT_AFTER)
-        assert ([*supervisor.failing], jobs["hang"].calls) == (["scheduler/bug"], 1)
+    cluster = simulate(0, 0, features=(Jobs(),), controllers=("scheduler",))
+    cluster.wait_until(lambda: min(jobs["bug"].calls, jobs["outage"].calls) > REPORT_AFTER)
+    assert ([*cluster.coordinator.memory(Supervisor).failing], jobs["hang"].calls) == (["scheduler/bug"], 1)
+    assert {error["watcher"] for error in cluster.take_errors()} == {"scheduler/bug"}
 
 
-async def test_a_bug_about_one_silent_host_delays_no_other_and_ends_with_its_return(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    silent, examined = {"w-1", "w-2"}, list[str]()
-
-    async def examine(host: HostRecord) -> float:
+def test_a_bug_about_one_silent_host_delays_no_other_and_ends_with_its_return(cluster, monkeypatch):
+    async def examine(_, host):
         examined.append(host.name)
-        return {"w-2": 0.0}[host.name]
+        return {"w2": 0.0}[host.name]
 
-    async with serving(directory) as running:
-        async with running.world.control() as stub:
-            await stub.AddBundle(
-                control_pb2.AddBundleRequest(directory=str(bundle(directory / OLD, OLD))), timeout=LONG
-            )
-        await cluster(running, ENTRIES)
-        coordinator, failing = running.world.coordinator, running.world.coordinator.memory(Supervisor).failing
-        controller = dead_hosts.DeadHosts(coordinator, running.world.server.runner)
-        monkeypatch.setattr(controller, "examine", examine)
-        monkeypatch.setattr(dead_hosts, "NOT_READY_S", 0.0)
-        monkeypatch.setattr(coordinator.sessions, "answers", lambda name: name not in silent)
-        for _ in range(REPORT_AFTER):
-            await controller.check()
-            await asyncio.gather(*controller.tasks.values())
-        assert ([*failing], examined.count("w-2")) == (["dead-hosts/w-1"], REPORT_AFTER)
-        silent.clear()
-        await controller.check()
-        assert failing == {}
+    examined, failing = [], cluster.coordinator.memory(Supervisor).failing
+    monkeypatch.setattr(dead_hosts.DeadHosts, "examine", examine)
+    cluster.start_controller("dead-hosts")
+    cluster.power_off("w1", "w2")
+    cluster.wait_until(lambda: examined.count("w1") == REPORT_AFTER)
+    assert ([*failing], examined.count("w2")) == (["dead-hosts/w1"], REPORT_AFTER)
+    cluster.power_on("w1", "w2")
+    cluster.wait_until(lambda: not failing, within=60)
+    assert {error["watcher"] for error in cluster.take_errors()} == {"dead-hosts/w1"}

@@ -2,31 +2,24 @@
 
 import json
 import time
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 from kubefort.diagnosis import operations
 from kubefort.errors import Refused
-from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.etcd_operation import RebuildEtcdArguments, SnapshotArguments
 from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
     DrainSettings,
-    GateSettings,
     RenewArguments,
     ResetArguments,
     RestartArguments,
-    RolloutOptions,
 )
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import HostKubelet
 from kubefort_coordinator.core.api.overview import Overviews
-from kubefort_coordinator.core.checks import host_health
-from kubefort_coordinator.core.engine import planner, queue
+from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.apply.planner import PLANNER
 from kubefort_coordinator.features.backups.phases import CopySnapshots
@@ -35,24 +28,21 @@ from kubefort_coordinator.features.nodes import left_cordoned
 from kubefort_coordinator.features.restore import prepare
 from msgspec.structs import replace
 
-from tests.explore.bundles import bundle
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import ENTRIES, NEW, OLD, cluster, options, pod, upgrade, with_both_bundles
+from tests.explore.rollouts import (
+    closed_window,
+    protect_pod,
+    runs,
+    upgrade,
+    upgrade_arguments,
+)
+from tests.explore.templates import NEW, OLD
 
-SMALL = (ENTRIES[0], *ENTRIES[3:])
 LATER = "v1.36.3"
 BLOCKED = DrainSettings(timeout_s=0.0)
 
 
-@pytest.fixture
-async def running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
-    monkeypatch.setattr(queue, "RECONNECT_S", 0.0)
-    async with with_both_bundles(tmp_path, monkeypatch) as served:
-        yield served
-
-
-def found(running: Running, later_s: float = 0.0) -> dict[str, Finding]:
-    overview = Overviews(running.world.coordinator, running.world.server.runner).overview()
+def found(cluster, later_s=0.0):
+    overview = Overviews(cluster.coordinator, cluster.runner).overview()
     overview = replace(overview, time=overview.time + later_s)
     return {each.reason: each for each in (*operations.problems(overview), *operations.unfinished(overview))}
 
@@ -61,183 +51,149 @@ def commands(problem: Finding) -> list[str]:
     return [" ".join(each.arguments[1:]) for each in problem.fixes if each.kind == "run"]
 
 
-def closed_window() -> GateSettings:
-    window = "-".join(time.strftime("%H:%M", time.localtime(time.time() + hours * 3600)) for hours in (2, 6))
-    return GateSettings(0.0, windows=(window,))
+def waits_in(cluster, id, name):
+    cluster.wait_until(
+        lambda: any(phase.name == name and phase.waiting_for for phase in cluster.operation(id).phases), within=600
+    )
 
 
-async def waits_in(running: Running, id: str, name: str) -> None:
-    runner = running.world.server.runner
-    await running.world.until(lambda: any(p.name == name and p.waiting_for for p in runner.state(id).phases))
-
-
-def open_window(running: Running) -> None:
-    running.world.coordinator.clock = lambda: time.time() + 4 * 3600
-    running.world.coordinator.changed.notify()
-
-
-async def test_a_paused_host_does_not_stop_snapshots(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(host_health, "PAUSED_GRACE_S", -1.0)
-    await cluster(running, ENTRIES[:3])
-    coordinator, wanted = running.world.coordinator, SnapshotArguments(scheduled=True)
-    running.world.host_named("cp-2").reports = False
-    coordinator.publisher.update_host("cp-2", paused_until=time.time() + 36 * 3600)
-    assert (await running.end((await running.start("etcd-snapshot", wanted)).id)).status == "succeeded"
-
-    async def fail(*_: object) -> None:
+def test_a_paused_host_does_not_stop_snapshots(simulate, monkeypatch):
+    async def fail(*_):
         raise Refused("no")
 
+    cluster, wanted = simulate(3, 0), SnapshotArguments(scheduled=True)
+    cluster.call("PauseHost", name="cp2", seconds=36 * 3600)
+    assert cluster.run("etcd-snapshot", wanted).status == "succeeded"
     monkeypatch.setattr(CopySnapshots, "run", fail)
     for _ in range(2):  # a failure after the save does not keep the next request from saving
-        await running.end((await running.start("etcd-snapshot", wanted)).id)
-    assert len(SNAPSHOT_TABLE.all(coordinator.records)) == 3
+        cluster.wait(1)
+        assert cluster.run("etcd-snapshot", wanted).status == "failed"
+    assert len(SNAPSHOT_TABLE.all(cluster.coordinator.records)) == 3
 
 
-async def test_a_worker_that_died_after_its_switch_is_drained_by_the_next_upgrade(running: Running) -> None:
-    await cluster(running, SMALL)
-    world, api = running.world, running.fakes.kubernetes
-    worker, coordinator = world.host_named("w-1"), world.coordinator
-
-    def freeze(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
+def test_a_worker_that_died_after_its_switch_is_drained_by_the_next_upgrade(cluster):
+    def freeze(spec, status):
         switched = spec.upgrade is not None and spec.upgrade.step == "node"
         return replace(status, observed_generation=spec.generation - 1) if switched else status
 
-    usual, worker.fault = worker.fault, freeze
-    id = (await running.start("upgrade", options(()))).id
-    await world.until(lambda: coordinator.records.require_host("w-1").attempt is not None)
-    await worker.stop()
-    assert commands(found(running, 600)["OperationWaiting"]) == [f"operation abort {id}"]
-    world.server.runner.abort(id)
+    worker, coordinator = cluster.host("w1"), cluster.coordinator
+    worker.edit_status = freeze
+    id = cluster.start("upgrade", upgrade_arguments()).id
+    cluster.wait_until(lambda: coordinator.records.require_host("w1").attempt is not None)
+    cluster.stop_agent("w1")
+    cluster.wait(5)
+    assert commands(found(cluster, 600)["OperationWaiting"]) == [f"operation abort {id}"]
+    cluster.abort()
     assert cordon.orphaned(coordinator) == []  # its kubelet restarts when it returns
-    (left,) = await left_cordoned.problems(coordinator, ["w-1", "w-2"])
-    assert (left.hosts, left.fixes[0].kind, commands(left)) == (("w-1",), "power-on", [])
-    assert commands(found(running)["UpgradeUnfinished"]) == [f"upgrade apply {NEW}", "upgrade rollback"]
+    (left,) = cluster.do(left_cordoned.problems(coordinator, ["w1", "w2"]))
+    assert (left.hosts, left.fixes[0].kind, commands(left)) == (("w1",), "power-on", [])
+    assert commands(found(cluster)["UpgradeUnfinished"]) == [f"upgrade apply {NEW}", "upgrade rollback"]
 
-    assert (await upgrade(running, options((), skipped=("w-1",)))).status == "succeeded"
-    assert commands(found(running)["UpgradeUnfinished"]) == [f"upgrade apply {NEW}"]
-    worker.fault = usual
-    worker.start()
-    await world.delivered()
-    coordinator.bundles.add(bundle(world.directory / LATER, LATER))
-    api.pods.append(pod("db", "w-1"))
-    api.budgets["db"] = "no"
-    state = await upgrade(running, options((), version=LATER, drain=BLOCKED))
-    assert (state.status, worker.specs[-1].running.cluster.kubernetes_version) == ("paused", NEW)
+    assert upgrade(cluster, skipped=("w1",)).status == "succeeded"
+    assert commands(found(cluster)["UpgradeUnfinished"]) == [f"upgrade apply {NEW}"]
+    worker.edit_status = None
+    cluster.start_agent("w1")
+    cluster.add_bundle(LATER)
+    protect_pod(cluster, "db", "w1")
+    assert (upgrade(cluster, version=LATER, drain=BLOCKED).status, runs(worker.spec)) == ("paused", NEW)
 
 
-async def test_a_rollback_leaves_alone_a_worker_that_is_further_behind(running: Running) -> None:
-    await cluster(running, SMALL)
-    world, api = running.world, running.fakes.kubernetes
-    assert (await upgrade(running, options((), skipped=("w-2",)))).status == "succeeded"
-    world.coordinator.bundles.add(bundle(world.directory / LATER, LATER))
-    api.pods.append(pod("db", "w-1"))
-    api.budgets["db"] = "no"
-    assert (await upgrade(running, options((), version=LATER, drain=BLOCKED))).status == "paused"
-    api.pods.clear()
-    assert (await upgrade(running, options((), rollback=True))).status == "succeeded"
-    assert {spec.running.cluster.kubernetes_version for spec in world.host_named("w-2").specs} == {OLD}
+def test_a_rollback_leaves_alone_a_worker_that_is_further_behind(cluster):
+    assert upgrade(cluster, skipped=("w2",)).status == "succeeded"
+    cluster.add_bundle(LATER)
+    allow = protect_pod(cluster, "db", "w1")
+    assert upgrade(cluster, version=LATER, drain=BLOCKED).status == "paused"
+    allow()
+    assert upgrade(cluster, rollback=True).status == "succeeded"
+    assert {runs(spec) for spec in cluster.host("w2").specs} == {OLD}
 
 
-async def test_an_upgrade_that_waits_for_its_window_lets_repairs_go_first(running: Running) -> None:
-    await cluster(running)
-    world, runner = running.world, running.world.server.runner
-    id = (await running.start("upgrade", options((), gate=closed_window()))).id
-    await waits_in(running, id, "gate")
-    assert (found(running, 86400), world.coordinator.hosts.are_busy()) == ({}, False)
-    rebuild = (await running.start("rebuild-etcd", RebuildEtcdArguments("cp-3", force=True))).id
-    assert (await running.end(rebuild)).status == "succeeded"
-    await waits_in(running, id, "gate")
-    await world.host_named("w-1").stop()
-    replaced = await running.start("reset", ResetArguments("w-1", successor="w-3"))
-    assert (await running.end(replaced.id)).status == "succeeded"
-    assert (await running.end((await running.join("w-3", "worker"))[1])).status == "succeeded"
-    await waits_in(running, id, "gate")
-    open_window(running)
-    assert ((await running.end(id)).error, found(running)) == ("", {})
-    drained = [each.host for each in runner.state(id).phases if each.name == "upgrade-nodes"]
-    assert sorted(drained) == ["cp-1", "cp-2", "cp-3", "w-2", "w-3"]
+def test_an_upgrade_that_waits_for_its_window_lets_repairs_go_first(simulate):
+    cluster = simulate(3, 2)
+    id = cluster.start("upgrade", upgrade_arguments(gate=closed_window())).id
+    waits_in(cluster, id, "gate")
+    assert (found(cluster, 86400), cluster.coordinator.hosts.are_busy()) == ({}, False)
+    assert cluster.run("rebuild-etcd", RebuildEtcdArguments("cp3", force=True)).status == "succeeded"
+    waits_in(cluster, id, "gate")
+    cluster.power_off("w1", cleanly=True)
+    assert cluster.run("reset", ResetArguments("w1", successor="w3")).status == "succeeded"
+    cluster.join("w3")
+    assert cluster.finish("join").status == "succeeded"
+    waits_in(cluster, id, "gate")
+    state = cluster.finish(id)
+    assert (state.error, found(cluster)) == ("", {})
+    drained = [each.host for each in state.phases if each.name == "upgrade-nodes"]
+    assert sorted(drained) == ["cp1", "cp2", "cp3", "w2", "w3"]
 
 
 @pytest.mark.parametrize(
     ("kind", "arguments", "changed"),
     [
-        ("restart", RestartArguments("kubelet", hosts=("w-1", "w-2"), groups=(("w-1",),)), {"w-2"}),
-        ("restart", RestartArguments("kubelet", hosts=("w-1",)), set()),
-        ("renew", RenewArguments(hosts=("cp-3",)), set()),
-        ("configure", ConfigureArguments(kubelets={"w-1": HostKubelet({"maxPods": 50})}), set()),
+        ("restart", RestartArguments("kubelet", hosts=("w1", "w2"), groups=(("w1",),)), {"w2"}),
+        ("restart", RestartArguments("kubelet", hosts=("w1",)), set()),
+        ("renew", RenewArguments(hosts=("cp3",)), set()),
+        ("configure", ConfigureArguments(kubelets={"w1": HostKubelet({"maxPods": 50})}), set()),
     ],
 )
-async def test_a_rollout_skips_a_host_that_is_removed_while_it_waits(
-    running: Running, kind: str, arguments: RolloutOptions, changed: set[str]
-) -> None:
-    entries, removed = (ENTRIES[:3], "cp-3") if kind == "renew" else (SMALL, "w-1")
-    await cluster(running, entries)
-    id = (await running.start(kind, replace(arguments, gate=closed_window()))).id
-    await waits_in(running, id, "gate")
-    assert (
-        await running.end((await running.start("reset", ResetArguments(removed, force=True, drain=DrainSettings()))).id)
-    ).error == ""
-    open_window(running)
-    state = await running.end(id)
+def test_a_rollout_skips_a_host_that_is_removed_while_it_waits(simulate, kind, arguments, changed):
+    cluster, removed = (simulate(3, 0), "cp3") if kind == "renew" else (simulate(1, 2), "w1")
+    id = cluster.start(kind, replace(arguments, gate=closed_window())).id
+    waits_in(cluster, id, "gate")
+    assert cluster.run("reset", ResetArguments(removed, force=True, drain=DrainSettings())).status == "succeeded"
+    state = cluster.finish(id)
     assert (state.status, state.error) == ("succeeded", "")
     assert {
         each.host for each in state.phases if each.name in ("restart", "renew-certificates", "reconfigure")
     } == changed
 
 
-async def test_fencing_can_be_changed_while_an_apply_waits(running: Running) -> None:
-    await cluster(running, SMALL[:2])
-    coordinator, runner = running.world.coordinator, running.world.server.runner
-
-    def apply(**settings: object) -> list[str]:
+def test_fencing_can_be_changed_while_an_apply_waits(simulate):
+    def apply(**settings):
         components = {"kube-scheduler": {"extraArgs": {"v": "4"}}}
         file = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "components": components, **settings}
-        arguments = ApplyArguments("cluster.yaml", json.dumps(file).encode(), gate=closed_window())
-        return [each.id for each in planner.start(PLANNER, arguments, runner, coordinator).operations]
+        arguments = ApplyArguments("cluster.yaml", json.dumps(file).encode(), gate=gate)
+        plan = cluster.do(lambda: planner.start(PLANNER, arguments, cluster.runner, cluster.coordinator))
+        return [each.id for each in plan.operations]
 
+    cluster, gate = simulate(1, 1), closed_window()
     (id,) = apply()
-    await waits_in(running, id, "gate")
+    waits_in(cluster, id, "gate")
     for enabled in (True, False):
         (change,) = apply(fencing={"enabled": enabled})
-        await running.end(change)
-        assert coordinator.records.require_cluster().cluster.fencing.enabled == enabled
-    open_window(running)
-    assert (await running.end(id)).status == "succeeded"
+        cluster.finish(change)
+        assert cluster.coordinator.records.require_cluster().cluster.fencing.enabled == enabled
+    assert (cluster.operation(id).status, cluster.finish(id).status) == ("running", "succeeded")
 
 
-async def test_a_pause_is_reported_and_a_resume_checks_again(running: Running) -> None:
-    await cluster(running, SMALL)
-    coordinator, runner = running.world.coordinator, running.world.server.runner
-    id = (await running.start("restart", RestartArguments("kubelet", gate=closed_window()))).id
-    await waits_in(running, id, "gate")
-    runner.pause(id)
-    await running.end(id)
-    assert commands(found(running)["OperationPaused"]) == [f"operation resume {id}", f"operation abort {id}"]
-    coordinator.publisher.update_host("w-2", paused_until=time.time() + 3600)
+def test_a_pause_is_reported_and_a_resume_checks_again(cluster):
+    coordinator, runner = cluster.coordinator, cluster.runner
+    id = (cluster.start("restart", RestartArguments("kubelet", gate=closed_window()))).id
+    waits_in(cluster, id, "gate")
+    cluster.call("AbortOperation", id=id, pause=True)
+    cluster.finish(id)
+    assert commands(found(cluster)["OperationPaused"]) == [f"operation resume {id}", f"operation abort {id}"]
+    coordinator.publisher.update_host("w2", paused_until=time.time() + 3600)
     with pytest.raises(Refused):
         runner.resume(id)
     assert runner.state(id).status == "paused"
 
 
-async def test_a_removal_is_not_resumed_after_its_host_has_returned(running: Running) -> None:
-    await cluster(running, SMALL)
-    world, runner = running.world, running.world.server.runner
-    await world.host_named("w-1").stop()
-    id = runner.begin("reset", ResetArguments("w-1", force=True, drain=DrainSettings())).id
-    runner.pause(id)
-    fixes = found(running)["OperationPaused"].fixes
+def test_a_removal_is_not_resumed_after_its_host_has_returned(cluster):
+    cluster.stop_agent("w1")
+    arguments = ResetArguments("w1", force=True, drain=DrainSettings())
+    id = cluster.do(lambda: cluster.runner.pause(cluster.runner.begin("reset", arguments).id)).id
+    fixes = found(cluster)["OperationPaused"].fixes
     assert [(each.arguments[2], each.destructive) for each in fixes] == [("abort", False), ("resume", True)]
-    world.host_named("w-1").start()
-    await world.until(lambda: bool(world.coordinator.sessions.session("w-1").connections))
-    assert commands(found(running)["OperationPaused"]) == [f"operation abort {id}"]
+    cluster.start_agent("w1")
+    assert commands(found(cluster)["OperationPaused"]) == [f"operation abort {id}"]
     with pytest.raises(Refused):
-        runner.resume(id)
+        cluster.resume(id)
 
 
-async def test_the_stored_state_names_the_hosts_to_keep_off(running: Running) -> None:
-    await cluster(running, ENTRIES[:3])
-    coordinator = running.world.coordinator
+def test_the_stored_state_names_the_hosts_to_keep_off(simulate):
+    cluster = simulate(3, 0)
+    coordinator = cluster.coordinator
     assert prepare.describe(coordinator).replica.keep_off == ()
-    coordinator.publisher.update_host("cp-2", power=PowerRecord(before_restore=True))
-    coordinator.publisher.update_host("cp-3", key_hashes=())
-    assert prepare.describe(coordinator).replica.keep_off == ("cp-2", "cp-3")
+    coordinator.publisher.update_host("cp2", power=PowerRecord(before_restore=True))
+    coordinator.publisher.update_host("cp3", key_hashes=())
+    assert prepare.describe(coordinator).replica.keep_off == ("cp2", "cp3")

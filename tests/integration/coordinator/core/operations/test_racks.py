@@ -1,33 +1,30 @@
-"""A cluster over three subnets without a virtual IP, with simulated hosts."""
+"""A cluster over three subnets without a virtual IP."""
 
 from kubefort.kubeadm.certificates import certificate
-from kubefort.model.settings.cluster import ComponentSettings, HostEntry
+from kubefort.model.settings.cluster import ComponentSettings
 
-from tests.support.coordinator.running import CONTROL_PLANES, Running, arguments
+from tests.explore.templates import bootstrap_arguments, entries
 
-RACKS = {"cp-1": 1, "cp-2": 2, "cp-3": 3, "w-1": 1, "w-2": 2}
+RACKS = {"cp1": 1, "cp2": 2, "cp3": 3, "w1": 1, "w2": 2}
+CONTROL_PLANES = ("cp1", "cp2", "cp3")
 
 
-async def test_with_local_load_balancers_no_node_depends_on_the_first_rack(running: Running) -> None:
-    coordinator = running.world.coordinator
+def test_with_local_load_balancers_no_node_depends_on_the_first_rack(simulate):
+    cluster, hosts = simulate(0, 0), entries(3, 2)
     addresses = {name: f"10.0.{rack}.{number}" for number, (name, rack) in enumerate(RACKS.items(), 1)}
-    entries = tuple(HostEntry(name, "control-plane" if name in CONTROL_PLANES else "worker") for name in RACKS)
     components = {"haproxy": ComponentSettings(run_mode="systemd")}
-    state = await running.start("bootstrap", arguments(entries, load_balancer="local", components=components))
-    for each in entries:
-        networks = (f"10.0.{RACKS[each.name]}.0/24",)
-        await running.join(each.name, each.role, address=addresses[each.name], networks=networks)
-    state = await running.end(state.id)
+    cluster.start("bootstrap", bootstrap_arguments(hosts, vip=None, load_balancer="local", components=components))
+    for host in hosts:
+        networks = (f"10.0.{RACKS[host.name]}.0/24",)
+        cluster.join(host.name, host.role, address=addresses[host.name], other_facts={"networks": networks})
+    state = cluster.finish()
     assert (state.status, state.error) == ("succeeded", "")
 
-    await running.world.until(lambda: {*coordinator.routes.table.routes.values()} == {*addresses.values()})
-    for name in ("w-1", "w-2"):
-        balancer = coordinator.publisher.spec(name).balancer
-        assert balancer is not None
-        assert balancer.servers == tuple(addresses[each] for each in CONTROL_PLANES)
-    for spec in map(coordinator.publisher.spec, CONTROL_PLANES):
-        served = certificate("apiserver", spec.cluster, spec.node)
-        assert served is not None
-        assert "127.0.0.1" in served.ip_addresses
-    proxy = [each for each in running.fakes.kubernetes.objects if "kubeconfig.conf" in each.get("data", {})][-1]
+    cluster.wait_until(lambda: {*cluster.coordinator.routes.table.routes.values()} == {*addresses.values()}, within=60)
+    for name in ("w1", "w2"):
+        assert cluster.host(name).spec.balancer.servers == tuple(addresses[each] for each in CONTROL_PLANES)
+    for name in CONTROL_PLANES:
+        spec = cluster.host(name).spec
+        assert "127.0.0.1" in certificate("apiserver", spec.cluster, spec.node).ip_addresses
+    proxy = cluster.api.get("configmaps", "kube-proxy", "kube-system")
     assert "https://127.0.0.1:6443" in proxy["data"]["kubeconfig.conf"]

@@ -1,7 +1,6 @@
 """The operations that can be repairs obey the same rollout options. For the others, see operations/upgrade."""
 
 import json
-import time
 from typing import Any
 
 import pytest
@@ -10,7 +9,6 @@ from kubefort.model.operations.operation import (
     ApplyArguments,
     ConfigureArguments,
     ConvertArguments,
-    GateSettings,
     LoadBalancerArguments,
     RenewArguments,
     RestartArguments,
@@ -19,8 +17,13 @@ from kubefort.model.operations.operation import (
 )
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.features.apply.planner import PLANNER
+from msgspec.structs import replace
 
-from tests.support.coordinator.running import QUICK_GATE, Running
+from tests.explore.rollouts import (
+    QUICK_GATE,
+    closed_window,
+    wait_for,
+)
 
 REQUESTS: dict[str, Any] = {
     "restart": RestartArguments("kubelet"),
@@ -41,33 +44,22 @@ FILE = json.dumps(
 ).encode()
 
 
-def closed_window() -> RolloutOptions:
-    hour = time.localtime().tm_hour
-    return RolloutOptions(gate=GateSettings(windows=(f"{(hour + 6) % 24:02}:00-{(hour + 7) % 24:02}:00",)))
-
-
 @pytest.mark.parametrize("kind", REQUESTS)
-async def test_a_closed_window_holds_back_the_first_host_also_after_a_pause(running: Running, kind: str) -> None:
-    await running.bootstrap()
-    runner = running.world.server.runner
-    id = (await running.start(kind, closed_window().applied_to(REQUESTS[kind]))).id
-
-    def waits() -> bool:
-        return any("maintenance window" in each.waiting_for for each in runner.state(id).phases)
-
-    await running.world.until(waits)
-    runner.pause(id)
-    state = await running.end(id)
+def test_a_closed_window_holds_back_the_first_host_also_after_a_pause(cluster, kind):
+    id = cluster.start(kind, replace(REQUESTS[kind], gate=closed_window())).id
+    wait_for(cluster, "maintenance window")
+    cluster.call("AbortOperation", id=id, pause=True)
+    state = cluster.finish()
     assert (state.status, state.error) == ("paused", "")
     assert {each.status for each in state.phases if each.host or each.batch} == {"pending"}
-    runner.resume(id)
-    await running.world.until(waits)
+    cluster.call("ResumeOperation", id=id)
+    wait_for(cluster, "maintenance window")
 
 
-async def test_apply_gives_its_options_to_each_rollout_and_does_not_ignore_new_ones(running: Running) -> None:
-    await running.bootstrap()
-    coordinator, runner = running.world.coordinator, running.world.server.runner
-    options = RolloutOptions(max_unavailable="50%", groups=(("w-1",),), gate=closed_window().gate)
+def test_apply_gives_its_options_to_each_rollout_and_does_not_ignore_new_ones(simulate):
+    cluster = simulate(1, 1)
+    coordinator, runner = cluster.coordinator, cluster.runner
+    options = RolloutOptions(max_unavailable="50%", groups=(("w1",),), gate=closed_window())
     request = options.applied_to(ApplyArguments("f", FILE))
     steps: dict[str, Any] = dict(PLANNER.plan(request, coordinator).operations)
     assert {kind: each.applied_to(RolloutOptions()) for kind, each in steps.items()} == dict.fromkeys(
@@ -79,9 +71,9 @@ async def test_apply_gives_its_options_to_each_rollout_and_does_not_ignore_new_o
         planner.start(PLANNER, ApplyArguments("f", FILE), runner, coordinator)
 
 
-async def test_a_key_of_the_control_plane_is_rotated_without_the_workers(running: Running) -> None:
-    await running.bootstrap()
-    request = RotateArguments(("front-proxy",), "accept", skipped=("w-1",), gate=QUICK_GATE)
-    id = (await running.start("rotate", request)).id
-    assert (await running.end(id)).status == "succeeded"
-    assert "w-1" not in str(running.world.coordinator.records.require_operation(id).arguments["hosts"])
+def test_a_key_of_the_control_plane_is_rotated_without_the_workers(simulate):
+    cluster = simulate(1, 1)
+    request = RotateArguments(("front-proxy",), "accept", skipped=("w1",), gate=QUICK_GATE)
+    id = (cluster.start("rotate", request)).id
+    assert (cluster.finish(id)).status == "succeeded"
+    assert "w1" not in str(cluster.coordinator.records.require_operation(id).arguments["hosts"])

@@ -36,7 +36,7 @@ from kubefort_coordinator.features.self_upgrade.packages import stored_packages
 from msgspec.structs import replace
 
 from tests.explore.bundles import bundle
-from tests.support.coordinator.running import arguments
+from tests.explore.templates import bootstrap_arguments, entries
 from tests.support.signing import key_pair, release, sign
 
 RUNNING, OTHER = "v1.36.2", "v1.36.3"
@@ -164,13 +164,14 @@ async def test_only_the_cluster_s_keys_count(coordinator: Coordinator, tmp_path:
 async def test_new_cluster_verifies_with_the_keys_of_init(tmp_path: Path) -> None:
     coordinator, keys = with_features(Coordinator(tmp_path / "state")), (key_pair(tmp_path / "key"),)
     source = bundle(tmp_path / "source")
+    arguments = bootstrap_arguments(entries(1, 0), kubernetes_version=RUNNING, trusted_keys=keys)
     with pytest.raises(Refused):
         await bundle_admission.add(coordinator, source, keys)
     await bundle_admission.add(coordinator, source)
     with pytest.raises(Refused):
-        bootstrap.check(arguments(trusted_keys=keys), coordinator)
+        bootstrap.check(arguments, coordinator)
     await bundle_admission.add(coordinator, sign(source, tmp_path / "key"), keys)
-    bootstrap.check(arguments(trusted_keys=keys), coordinator)
+    bootstrap.check(arguments, coordinator)
     coordinator.close()
 
 

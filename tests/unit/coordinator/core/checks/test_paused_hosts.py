@@ -1,30 +1,31 @@
 """Waiting for a paused host."""
 
+import time
+
 import pytest
 from kubefort.errors import Refused
 from kubefort_coordinator.core.checks import vip
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.features.virtual_ip import rotate_key
 
-from tests.support.coordinator.simulated_hosts import Fleet
+
+def test_waiting_for_a_paused_host_fails_after_the_grace_period(cluster):
+    coordinator, until = cluster.coordinator, cluster.now + 600
+    cluster.host("w1").is_mute = True
+    coordinator.publisher.update_host("w1", paused_until=until)
+    assert "w1 to apply generation" in not_converged(coordinator, "w1")
+    cluster.wait(11)
+    with pytest.raises(Refused, match=time.strftime("w1: paused until %Y-%m-%d %H:%M UTC", time.gmtime(until))):
+        not_converged(coordinator, "w1")
+    cluster.wait(590)
+    assert "w1 to apply generation" in not_converged(coordinator, "w1")
 
 
-async def test_waiting_for_a_paused_host_fails_after_the_grace_period(fleet: Fleet) -> None:
-    coordinator = fleet.coordinator
-    fleet.deaf.add("cp2")
-    coordinator.publisher.update_host("cp2", paused_until=fleet.now + 600)
-    assert "cp2 to apply generation" in (not_converged(coordinator, "cp2") or "")
-    fleet.passed += 11
-    with pytest.raises(Refused, match="cp2: paused until 2027-01-15 08:10 UTC"):
-        not_converged(coordinator, "cp2")
-    fleet.now += 601
-    assert "cp2 to apply generation" in (not_converged(coordinator, "cp2") or "")
-
-
-async def test_paused_host_does_not_get_the_vip_and_blocks_key_rotation(fleet: Fleet) -> None:
-    coordinator = fleet.coordinator
-    assert vip.successor(coordinator) == "cp2"
-    coordinator.publisher.update_host("cp2", paused_until=fleet.now + 40 * 86400)
-    assert vip.successor(coordinator) == "cp3"
-    fleet.now += 31 * 86400
-    assert not rotate_key.rotation_due(coordinator)
+def test_paused_host_does_not_get_the_vip_and_blocks_key_rotation(simulate):
+    cluster = simulate(3, 0)
+    coordinator = cluster.coordinator
+    coordinator.publisher.update_cluster(vip_rotated=cluster.now - 31 * 86400)
+    cluster.wait()
+    assert (vip.successor(coordinator), bool(rotate_key.rotation_due(coordinator))) == ("cp2", True)
+    cluster.call("PauseHost", name="cp2", seconds=600)
+    assert (vip.successor(coordinator), bool(rotate_key.rotation_due(coordinator))) == ("cp3", False)

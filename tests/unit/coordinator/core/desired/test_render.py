@@ -31,10 +31,12 @@ from kubefort.model.settings.cluster import (
     VirtualIP,
 )
 from kubefort.model.settings.power import Bmc
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import free_pod_index, next_spec, pod_cidrs, render, run_modes
 from kubefort_coordinator.core.state.records.documents import (
     Attempt,
     ClusterRecord,
+    CoordinatorSettings,
     Cordon,
     HealthBaseline,
     HostRecord,
@@ -46,8 +48,7 @@ from kubefort_coordinator.core.state.records.documents import (
     ServiceKeys,
     UpgradeRecord,
 )
-
-from tests.support.coordinator.simulated_hosts import Fleet
+from kubefort_coordinator.features.registry import with_features
 
 ARTIFACTS = (
     *(Artifact("binary", name, "0", 1) for name in ("kubelet", "kubectl", "kubeadm", "crictl", "etcdctl")),
@@ -279,11 +280,21 @@ CLUSTER_VALUES: dict[str, Any] = {
 }
 
 
-async def test_each_change_publishes_what_rendering_every_host_from_scratch_gives(tmp_path: Path) -> None:
+def test_each_change_publishes_what_rendering_every_host_from_scratch_gives(tmp_path: Path) -> None:
     assert {"name", *HOST_VALUES} == {*HostRecord.__struct_fields__}
     assert {*CLUSTER_VALUES} == {*ClusterRecord.__struct_fields__}
-    fleet = Fleet(tmp_path)
-    records, publisher = fleet.coordinator.records, fleet.coordinator.publisher
+    coordinator = with_features(Coordinator(tmp_path))
+    records, publisher = coordinator.records, coordinator.publisher
+    coordinator.pki.secret = lambda name, versions: repr(versions).encode()
+    records.put_settings(CoordinatorSettings("192.0.2.1"))
+    records.put_cluster(
+        msgspec.structs.replace(
+            RECORD, cluster=Cluster("v1.36.2", vip=VirtualIP("192.0.2.100")), first="cp1", bootstrapped=True
+        )
+    )
+    for index, name in enumerate(("cp1", "cp2", "cp3", "w1")):
+        records.put_host(host(name, role="worker" if name == "w1" else "control-plane", index=index))
+    publisher.publish()
 
     def compare(what: object) -> None:
         for each in records.hosts():
@@ -292,7 +303,6 @@ async def test_each_change_publishes_what_rendering_every_host_from_scratch_give
             assert msgspec.structs.replace(found, **from_files) == wanted, (what, each.name)
             assert (found.upgrade is None) == (wanted.upgrade is None)
 
-    fleet.coordinator.pki.secret = lambda name, versions: repr(versions).encode()  # type: ignore[method-assign, assignment, misc]
     try:
         with publisher.transaction():
             records.put_host(msgspec.structs.replace(records.require_host("w1"), name="twin", pod_index=50))
@@ -308,4 +318,4 @@ async def test_each_change_publishes_what_rendering_every_host_from_scratch_give
                     publisher.publish()
                 compare((name, field))
     finally:
-        await fleet.close()
+        coordinator.close()

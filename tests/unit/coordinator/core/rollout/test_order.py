@@ -1,10 +1,8 @@
 """The coordinator chooses the hosts of a rollout and their order."""
 
-import msgspec
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
-from kubefort.model.document import Document
 from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
     ConfigureArguments,
@@ -17,34 +15,35 @@ from kubefort.model.operations.operation import (
 )
 from kubefort.model.settings.cluster import ComponentSettings
 from kubefort_coordinator.core.rollout.order import in_journalled_order, rollout_order
+from msgspec.structs import replace
 
+from tests.explore.rollouts import (
+    closed_window,
+)
 from tests.support.coordinator.kinds import OPERATION_TYPES
-from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
 
+HOSTS = ("cp1", "cp2", "cp3")
 HOLDER_LAST = ("cp2", "cp3", "cp1")
 SCHEDULER = {"kube-scheduler": ComponentSettings(extra_args={"v": "4"})}
 
 
-@pytest.fixture(autouse=True)
-async def joined(fleet: Fleet) -> None:
-    for name in (*HOSTS, "w1"):
-        fleet.coordinator.publisher.update_host(name, joined=True)
-        fleet.report(name)
+@pytest.fixture
+def cluster(simulate):
+    return simulate(3, 1)
 
 
-def move_vip(fleet: Fleet, host: str) -> None:
-    fleet.holder = host
-    for name in HOSTS:
-        fleet.report(name)
+def move_vip(cluster, host):
+    cluster.coordinator.publisher.update_cluster(vip_holder=host)
+    cluster.wait()
 
 
-async def test_the_vip_holder_is_the_last_control_plane_host(fleet: Fleet) -> None:
-    assert rollout_order(fleet.coordinator, ("w1", *HOSTS, "cp2")) == (*HOLDER_LAST, "w1")
-    move_vip(fleet, "cp2")
-    assert rollout_order(fleet.coordinator, ("cp3", "cp2", "cp1")) == ("cp3", "cp1", "cp2")
+def test_the_vip_holder_is_the_last_control_plane_host(cluster):
+    assert rollout_order(cluster.coordinator, ("w1", *HOSTS, "cp2")) == (*HOLDER_LAST, "w1")
+    move_vip(cluster, "cp2")
+    assert rollout_order(cluster.coordinator, ("cp3", "cp2", "cp1")) == ("cp3", "cp1", "cp2")
 
 
-def test_hosts_that_joined_later_go_last() -> None:
+def test_hosts_that_joined_later_go_last():
     assert in_journalled_order(("cp1", "cp4", "cp3"), HOLDER_LAST) == ("cp3", "cp1", "cp4")
 
 
@@ -63,46 +62,49 @@ def test_hosts_that_joined_later_go_last() -> None:
         ("upgrade-component", ComponentUpgradeArguments("1.7.27-1", component="containerd"), ("w1",)),
     ],
 )
-async def test_every_rollout_visits_the_vip_holder_last(
-    fleet: Fleet, kind: str, arguments: Document, workers: tuple[str, ...]
-) -> None:
+def test_every_rollout_visits_the_vip_holder_last(cluster, kind, arguments, workers):
     phases = OPERATION_TYPES[kind].phases(
-        OPERATION_TYPES[kind].admission.resolve(arguments, fleet.coordinator), fleet.coordinator
+        OPERATION_TYPES[kind].admission.resolve(arguments, cluster.coordinator), cluster.coordinator
     )
     assert tuple(dict.fromkeys(phase.host for phase in phases if phase.host)) == (*HOLDER_LAST, *workers)
 
 
-async def test_a_repeated_request_attaches_after_the_vip_has_moved(fleet: Fleet) -> None:
-    first = fleet.runner.begin("restart", RestartArguments("etcd"))
-    move_vip(fleet, "cp3")
-    again = fleet.runner.begin("restart", RestartArguments("etcd"))
-    assert (again.id, again.phases) == (first.id, first.phases)
+def test_a_repeated_request_attaches_after_the_vip_has_moved(cluster):
+    def hosts(state):
+        return [(phase.name, phase.host) for phase in state.phases]
+
+    arguments = RestartArguments("etcd", gate=closed_window())
+    first = cluster.start("restart", arguments)
+    move_vip(cluster, "cp3")
+    assert rollout_order(cluster.coordinator, HOSTS) != HOLDER_LAST
+    again = cluster.start("restart", arguments)
+    assert (again.id, hosts(again)) == (first.id, hosts(first))
 
 
-async def test_a_host_with_unfinished_settings_is_configured_first(fleet: Fleet) -> None:
-    fleet.coordinator.publisher.update_host("cp1", settings=SCHEDULER)
-    assert OPERATION_TYPES["configure"].admission.resolve(ConfigureArguments(SCHEDULER), fleet.coordinator).hosts == (
+def test_a_host_with_unfinished_settings_is_configured_first(cluster):
+    cluster.coordinator.publisher.update_host("cp1", settings=SCHEDULER)
+    assert OPERATION_TYPES["configure"].admission.resolve(ConfigureArguments(SCHEDULER), cluster.coordinator).hosts == (
         *HOSTS,
         "w1",
     )
 
 
-async def test_convert_expands_all_to_the_control_plane_components(fleet: Fleet) -> None:
-    resolved = OPERATION_TYPES["convert"].admission.resolve(ConvertArguments(("all",), "docker"), fleet.coordinator)
+def test_convert_expands_all_to_the_control_plane_components(cluster):
+    resolved = OPERATION_TYPES["convert"].admission.resolve(ConvertArguments(("all",), "docker"), cluster.coordinator)
     assert resolved == ConvertArguments(CONTROL_PLANE_COMPONENTS, "docker", hosts=HOLDER_LAST, cluster_wide=True)
 
 
-async def test_convert_to_the_current_run_mode_journals_nothing(fleet: Fleet) -> None:
-    fleet.coordinator.publisher.update_host("cp2", run_modes={"etcd": "docker"})
-    state = fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker", hosts=("cp2",)))
-    assert (state.id, state.status, fleet.runner.states()) == ("", "succeeded", [])
-    assert fleet.runner.begin("convert", ConvertArguments(("etcd",), "docker")).status == "running"
+def test_convert_to_the_current_run_mode_journals_nothing(cluster):
+    cluster.coordinator.publisher.update_host("cp2", run_modes={"etcd": "docker"})
+    state = cluster.start("convert", ConvertArguments(("etcd",), "docker", hosts=("cp2",)))
+    assert (state.id, state.status, [each.kind for each in cluster.operations]) == ("", "succeeded", ["bootstrap"])
+    assert cluster.start("convert", ConvertArguments(("etcd",), "docker")).status == "running"
 
 
-async def test_an_upgrade_expands_patterns_and_skips_unreachable_workers(fleet: Fleet) -> None:
-    coordinator, resolve = fleet.coordinator, OPERATION_TYPES["upgrade"].admission.resolve
+def test_an_upgrade_expands_patterns_and_skips_unreachable_workers(cluster):
+    coordinator, resolve = cluster.coordinator, OPERATION_TYPES["upgrade"].admission.resolve
     for name in ("a-1", "a-2", "b-1", "b-2", "away"):
-        coordinator.records.put_host(msgspec.structs.replace(coordinator.records.require_host("w1"), name=name))
+        coordinator.records.put_host(replace(coordinator.records.require_host("w1"), name=name))
         if name != "away":
             coordinator.sessions.connected(name)
     groups = (("b-2",), ("b-*", "a-2"))

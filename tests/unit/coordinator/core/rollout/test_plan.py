@@ -1,7 +1,5 @@
 """The phases of a rollout: where its gates and traffic shifts are."""
 
-from typing import Any
-
 import pytest
 from kubefort.model.operations.operation import GateSettings, RolloutOptions
 from kubefort_coordinator.core import rollout
@@ -9,14 +7,17 @@ from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.operations.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.core.rollout.gate import HealthGate
 
-from tests.support.coordinator.simulated_hosts import Fleet
-
 OPTIONS = RolloutOptions(hosts=("cp2", "cp1", "w1"))
 
 
-def plan(fleet: Fleet, options: RolloutOptions = OPTIONS, idle: tuple[str, ...] = (), **more: Any) -> tuple[Phase, ...]:
+@pytest.fixture
+def cluster(simulate):
+    return simulate(3, 1)
+
+
+def plan(cluster, options=OPTIONS, idle=(), **more):
     return rollout.phases(
-        options, fleet.coordinator, lambda batch: [] if batch[0] in idle else [UpgradeNodes(hosts=batch)], **more
+        options, cluster.coordinator, lambda batch: [] if batch[0] in idle else [UpgradeNodes(hosts=batch)], **more
     )
 
 
@@ -38,16 +39,16 @@ def outline(phases: tuple[Phase, ...]) -> str:
         ({"idle": OPTIONS.hosts}, ""),
     ],
 )
-async def test_gates_and_traffic_shifts_surround_the_steps(fleet: Fleet, more: dict[str, Any], expected: str) -> None:
-    assert outline(plan(fleet, **more)) == expected
+def test_gates_and_traffic_shifts_surround_the_steps(cluster, more, expected):
+    assert outline(plan(cluster, **more)) == expected
 
 
-async def test_resuming_a_repair_does_not_repeat_the_gate_of_the_broken_host(fleet: Fleet) -> None:
-    assert {each.host for each in plan(fleet) if isinstance(each, HealthGate)} == {""}
+def test_resuming_a_repair_does_not_repeat_the_gate_of_the_broken_host(cluster):
+    assert {each.host for each in plan(cluster) if isinstance(each, HealthGate)} == {""}
 
 
-async def test_only_the_window_holds_back_the_first_host_of_a_repair(fleet: Fleet) -> None:
-    gate = plan(fleet, RolloutOptions(hosts=("w1",), gate=GateSettings(windows=("22:00-04:00",))))[1]
+def test_only_the_window_holds_back_the_first_host_of_a_repair(cluster):
+    gate = plan(cluster, RolloutOptions(hosts=("w1",), gate=GateSettings(windows=("22:00-04:00",))))[1]
     assert isinstance(gate, HealthGate)
     assert gate.settings.windows == ("22:00-04:00",)
     assert {*gate.settings.ignored} == {"nodes", "etcd", "pods", "errors", "connectivity"}

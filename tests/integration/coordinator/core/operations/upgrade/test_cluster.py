@@ -1,30 +1,29 @@
-"""Upgrades with real streams and fake etcd and API servers: order, gates, drains and coordinator crashes."""
+"""Upgrades: order, gates, drains and coordinator crashes."""
 
-from typing import Any
+import hashlib
+from functools import partial
 
-import grpc.aio
 import pytest
+from kubefort.errors import KubefortError, Refused
 from kubefort.model.operations.operation import DrainSettings, GateSettings, NodeArguments
 from kubefort.model.settings.cluster import ComponentSettings
-from kubefort.v1 import control_pb2
 from kubefort_coordinator.features.backups import snapshots
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 
-from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import Running, arguments
-from tests.support.coordinator.upgrade import (
-    ALL_HOSTS,
-    ENTRIES,
-    NEW,
-    OLD,
-    PLANES,
-    cluster,
-    options,
-    pod,
+from tests.explore import rest
+from tests.explore.crashes import Killer
+from tests.explore.objects import cordons, evictions, pod
+from tests.explore.rollouts import (
+    cordoned,
+    protect_pod,
+    roll_back,
+    runs,
     steps,
     upgrade,
+    upgrade_arguments,
+    wait_for,
 )
-from tests.support.coordinator.world import LONG
+from tests.explore.templates import NEW, OLD, bootstrap_arguments, entries
 
 PARTLY_UNSUPPORTED = {
     "kube-apiserver": ComponentSettings(
@@ -32,161 +31,153 @@ PARTLY_UNSUPPORTED = {
     )
 }
 """Two flags, of which the new version supports only one."""
+PLANES = ("cp2", "cp3", "cp1")
+"""In the order of a rollout: cp1 holds the virtual IP."""
+NOT_READY = {"status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "False"}]}}
 
 
-async def test_the_only_node_keeps_its_pods_and_does_not_get_a_removed_taint_back(running: Running) -> None:
-    await cluster(running, ENTRIES[:1])
-    api = running.fakes.kubernetes
-    api.nodes["cp-1"]["spec"]["taints"].clear()
-    api.pods += [pod("web", "cp-1"), pod("bare", "cp-1", owner="")]
-    api.budgets["web"] = "no"
-    for wanted in (options(PLANES[:1]), options(PLANES[:1], version=OLD, rollback=True)):
-        state = await upgrade(running, wanted)
-        assert (state.status, state.error, api.log, api.nodes["cp-1"]["spec"]["taints"]) == ("succeeded", "", [], [])
+def deletions(cluster):
+    deleted = [write for write in cluster.writes if write.method == "DELETE"]
+    return [write.name for write in deleted if (write.target.resource, write.target.namespace) == ("pods", "default")]
 
 
-async def test_every_host_passes_each_step_and_reaches_the_new_version(running: Running) -> None:
-    await cluster(running)
-    state = await upgrade(running, options())
-    assert (state.status, state.error) == ("succeeded", "")
+def test_the_only_node_keeps_its_pods_and_does_not_get_a_removed_taint_back(simulate):
+    cluster = simulate(1, 0)
+    cluster.api.patch("nodes", cluster.node("cp1"), {"spec": {"taints": []}})
+    protect_pod(cluster, "web", "cp1")
+    cluster.api.add(pod("bare", "cp1", owner=""))
+    for change in (upgrade, roll_back):
+        state = change(cluster)
+        assert (state.status, state.error, cluster.node("cp1")["spec"]["taints"]) == ("succeeded", "", [])
+    assert (cordons(cluster.writes), evictions(cluster.writes), deletions(cluster)) == ([], [], [])
+
+
+def test_every_host_passes_each_step_in_turn_and_reaches_the_new_version(simulate):
+    cluster, names = simulate(3, 2), (*PLANES, "w1", "w2")
+    leaders = {}
+
+    def note_leader(host, spec):
+        if runs(spec) == NEW:
+            leaders.setdefault(host.name, cluster.etcd.leader == host.member.id)
+
     for name in PLANES:
-        stages = [f"{OLD} artifacts", f"{OLD} node"]
-        assert steps(running, name) == [OLD, *stages, NEW]
-    assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
-    coordinator = running.world.coordinator
-    assert coordinator.records.require_cluster().cluster.kubernetes_version == NEW
-    spec = coordinator.publisher.spec("w-1")
+        cluster.host(name).on_apply = partial(note_leader, cluster.host(name))
+    state = upgrade(cluster)
+    assert (state.status, state.error) == ("succeeded", "")
+    for name in names:
+        assert steps(cluster, name) == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
+    order = ["gate", "record-connectivity", "upgrade-nodes", "check-connectivity"]
+    phases = [(phase.name, phase.host) for phase in state.phases if phase.host and phase.name != "hand-over-vip"]
+    assert phases == [(phase, name) for name in names for phase in order]
+    ends = [phase.ended for phase in state.phases]
+    assert ends == sorted(ends)
+    assert leaders == dict.fromkeys(PLANES, False), "no member restarts while it leads"
+    assert cluster.etcd.log[0] == "cp2 leads"
+
+    records, spec = cluster.coordinator.records, cluster.host("w1").spec
+    assert records.require_cluster().cluster.kubernetes_version == NEW
     assert spec.upgrade is None
     assert {a.ref for a in spec.artifacts if a.name == "kube-proxy"} == {f"registry.k8s.io/kube-proxy:{NEW}"}
-    assert not any(host.node_upgrade or host.cordon or host.version for host in coordinator.records.hosts())
+    assert not any(host.node_upgrade or host.cordon or host.version for host in records.hosts())
+    (snapshot,) = SNAPSHOT_TABLE.all(records)
+    assert all(cluster.host(name).spec.snapshots == (snapshot.artifact,) for name in PLANES)
 
 
-async def test_hosts_are_upgraded_one_at_a_time_behind_gates(running: Running) -> None:
-    await cluster(running)
-    await upgrade(running, options())
-    phases = running.world.coordinator.records.operations()[-1].state.phases
-    hosts = [(phase.name, phase.host) for phase in phases if phase.host]
-    order = ["gate", "record-connectivity", "upgrade-nodes", "check-connectivity"]
-    assert hosts == [(name, host) for host in (*PLANES, "w-1", "w-2") for name in order]
-    ends = [phase.ended for phase in phases]
-    assert ends == sorted(ends)
+def test_upgrade_saves_an_encrypted_private_snapshot(simulate):
+    async def decrypt():
+        async with snapshots.decrypted(cluster.coordinator, record) as plain:
+            return plain.read_bytes()
 
-
-async def test_the_leader_is_moved_before_its_member_restarts(running: Running) -> None:
-    await cluster(running)
-    await upgrade(running, options())
-    assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
-
-
-async def test_upgrade_saves_an_encrypted_private_snapshot(running: Running) -> None:
-    await cluster(running)
-    await upgrade(running, options())
-    coordinator = running.world.coordinator
-    (record,) = SNAPSHOT_TABLE.all(coordinator.records)
+    cluster = simulate(1, 0)
+    upgrade(cluster)
+    (record,) = SNAPSHOT_TABLE.all(cluster.coordinator.records)
     assert (record.name.startswith("before-upgrade-"), record.verified > 0) == (True, True)
-    snapshot = snapshots.path(coordinator, record)
-    assert b"etcd" * 2 not in snapshot.read_bytes()
+    snapshot, plain = snapshots.path(cluster.coordinator, record), cluster.do(decrypt)
+    assert hashlib.sha256(plain).hexdigest() in cluster.etcd.snapshots
+    assert plain[:16] not in snapshot.read_bytes()
     assert snapshot.stat().st_mode & 0o777 == 0o600
     assert [path for path in snapshot.parent.rglob("*") if path.is_file()] == [snapshot]
-    async with snapshots.decrypted(coordinator, record) as plain:
-        assert plain.read_bytes()[:1024] == b"etcd" * 256
-    assert all(host.specs[-1].snapshots == (record.artifact,) for host in running.world.hosts if host.name in PLANES)
 
 
-async def test_cluster_objects_are_updated_to_the_new_version(running: Running) -> None:
-    await cluster(running, components=PARTLY_UNSUPPORTED)
-    running.fakes.kubernetes.objects.clear()
-    await upgrade(running, options())
-    objects = {(o["kind"], o["metadata"]["name"]): o for o in running.fakes.kubernetes.objects}
-    configuration = objects[("ConfigMap", "kubeadm-config")]["data"]["ClusterConfiguration"]
+def test_cluster_objects_are_updated_to_the_new_version(simulate):
+    cluster = simulate(1, 0, components=PARTLY_UNSUPPORTED)
+    upgrade(cluster)
+    configuration = cluster.api.get("configmaps", "kubeadm-config", "kube-system")["data"]["ClusterConfiguration"]
     assert NEW in configuration
     assert "audit-log-maxage" in configuration
     assert "TopologyAwareHints" not in configuration
-    image = objects[("DaemonSet", "kube-proxy")]["spec"]["template"]["spec"]["containers"][0]["image"]
-    assert image.endswith(NEW)
+    proxy = cluster.api.get("daemonsets", "kube-proxy", "kube-system")
+    assert proxy["spec"]["template"]["spec"]["containers"][0]["image"].endswith(NEW)
 
 
-async def test_nodes_are_drained_and_their_cordon_state_is_restored(running: Running) -> None:
-    await cluster(running)
-    kubernetes = running.fakes.kubernetes
-    kubernetes.nodes["w-2"]["spec"]["unschedulable"] = True
-    kubernetes.pods += [pod("web", "w-1"), pod("agent", "w-1", "DaemonSet"), pod("job", "w-1")]
-    kubernetes.pods[2]["status"]["phase"] = "Succeeded"
-    assert (await upgrade(running, options())).status == "succeeded"
-    assert [line for line in kubernetes.log if "w-1" in line or "evict" in line or "delete" in line] == [
-        "cordon w-1",
-        "evict web",
-        "uncordon w-1",
-    ]
-    assert not any("w-2" in line for line in kubernetes.log)
-    assert kubernetes.nodes["w-2"]["spec"]["unschedulable"] is True
+def test_nodes_are_drained_and_their_cordon_state_is_restored(cluster):
+    cluster.api.patch("nodes", cluster.node("w2"), {"spec": {"unschedulable": True}})
+    cluster.api.add(pod("web", "w1"))
+    cluster.api.add(pod("agent", "w1", "DaemonSet"))
+    cluster.api.add(pod("job", "w1") | {"status": {"phase": "Succeeded"}}, pinned=True)
+    assert upgrade(cluster).status == "succeeded"
+    assert drain_log(cluster) == ["cordon cp1", "uncordon cp1", "cordon w1", "evict web", "uncordon w1"]
+    assert (deletions(cluster), cordoned(cluster)) == ([], {"w2"})
 
 
-async def test_drain_names_the_blocking_budget_and_abort_uncordons(running: Running) -> None:
-    await cluster(running)
-    kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
-    kubernetes.pods.append(pod("web", "w-1"))
-    kubernetes.budgets["web"] = "The disruption budget web needs 1 healthy pods and has 1 currently"
-    id = (await running.start("upgrade", options())).id
-    sentence = "pod default/web to be evicted (The disruption budget web needs"
-    await running.world.until(lambda: any(sentence in phase.waiting_for for phase in runner.state(id).phases))
-    assert steps(running, "w-1")[-1] == f"{OLD} artifacts"
-    async with running.world.control() as stub:
-        await stub.AbortOperation(control_pb2.AbortOperationRequest(id=id), timeout=LONG)
-    await running.world.until(lambda: kubernetes.log[-1] == "uncordon w-1")
-    coordinator = running.world.coordinator
-    assert coordinator.publisher.spec("cp-1").running.cluster.kubernetes_version == NEW
-    assert coordinator.publisher.spec("w-1").running.cluster.kubernetes_version == OLD
-    kubernetes.budgets.clear()
-    again = await running.start("upgrade", options())
-    assert again.id == id
-    assert (await running.end(id)).status == "succeeded"
-    assert coordinator.publisher.spec("w-1").cluster.kubernetes_version == NEW
+def drain_log(cluster):
+    """Return the cordons, and the evictions in the default namespace, in order."""
+    lines = []
+    for write in cluster.writes:
+        lines += cordons([write])
+        if write.target.namespace == "default":
+            lines += [f"evict {name}" for name in evictions([write])]
+    return lines
+
+
+def test_drain_names_the_blocking_budget_and_abort_uncordons(simulate):
+    cluster = simulate(1, 1)
+    allow = protect_pod(cluster, "web", "w1")
+    id = cluster.start("upgrade", upgrade_arguments()).id
+    wait_for(cluster, "pod default/web to be evicted (The disruption budget web needs")
+    assert (steps(cluster, "w1")[-1], cordoned(cluster)) == (f"{OLD} artifacts", {"w1"})
+    cluster.abort()
+    cluster.wait_until(lambda: not cordoned(cluster), within=60)
+    assert [runs(host.spec) for host in cluster.hosts] == [NEW, OLD]
+    allow()
+    state = upgrade(cluster)
+    assert (state.id, state.status, cluster.host("w1").spec.cluster.kubernetes_version) == (id, "succeeded", NEW)
 
 
 @pytest.mark.parametrize(
-    ("settings", "status", "words"),
-    [
-        (DrainSettings(0.0), "paused", "after 0 s waiting for pod default/web"),
-        (DrainSettings(0.0, "delete"), "succeeded", "delete web"),
-        (DrainSettings(0.0, "ignore"), "succeeded", ""),
-    ],
+    ("on_timeout", "status", "deleted"),
+    [("stop", "paused", []), ("delete", "succeeded", ["web"]), ("ignore", "succeeded", [])],
 )
-async def test_drain_timeout_policies(running: Running, settings: DrainSettings, status: str, words: str) -> None:
-    await cluster(running, ENTRIES[:4])
-    kubernetes = running.fakes.kubernetes
-    kubernetes.pods.append(pod("web", "w-1"))
-    kubernetes.budgets["web"] = "no"
-    state = await upgrade(running, options(ALL_HOSTS[:4], drain=settings))
-    assert state.status == status
-    assert words in f"{state.error} {kubernetes.log}"
-    await running.world.until(lambda: kubernetes.log[-1] == "uncordon w-1")
+def test_drain_timeout_policies(simulate, on_timeout, status, deleted):
+    cluster = simulate(1, 1)
+    protect_pod(cluster, "web", "w1")
+    state = upgrade(cluster, drain=DrainSettings(30.0, on_timeout))
+    assert (state.status, deletions(cluster)) == (status, deleted)
+    assert ("after 30 s waiting for pod default/web" in state.error) == (status == "paused")
+    cluster.wait_until(lambda: cordons(cluster.writes)[-1] == "uncordon w1", within=60)
 
 
-async def test_pods_that_would_be_lost_stop_the_drain(running: Running) -> None:
-    await cluster(running, ENTRIES[:4])
-    kubernetes = running.fakes.kubernetes
-    kubernetes.pods += [pod("bare", "w-1", ""), pod("cache", "w-1", volumes=[{"name": "a", "emptyDir": {}}])]
-    state = await upgrade(running, options(ALL_HOSTS[:4]))
+def test_pods_that_would_be_lost_stop_the_drain(simulate):
+    cluster = simulate(1, 1)
+    cluster.api.add(pod("bare", "w1", ""))
+    cluster.api.add(pod("cache", "w1", volumes=[{"name": "a", "emptyDir": {}}]))
+    state = upgrade(cluster)
     assert state.status == "failed"
-    assert "default/bare has no controller" in state.error
-    assert "default/cache" in state.error
-    assert "--yes" in state.error
-    allowed = DrainSettings(delete_unmanaged_pods=True, confirmed=True)
-    assert (await upgrade(running, options(ALL_HOSTS[:4], drain=allowed))).status == "succeeded"
-    assert "evict bare" in kubernetes.log
+    assert all(fact in state.error for fact in ("default/bare has no controller", "default/cache", "--yes"))
+    assert upgrade(cluster, drain=DrainSettings(delete_unmanaged_pods=True, confirmed=True)).status == "succeeded"
+    assert "bare" in evictions(cluster.writes)
 
 
-async def test_workers_are_upgraded_in_batches(running: Running) -> None:
-    await cluster(running)
-    state = await running.start("upgrade", options(max_unavailable="100%"), dry_run=True)
+def test_workers_are_upgraded_in_batches(simulate):
+    cluster = simulate(1, 2)
+    state = cluster.start("upgrade", upgrade_arguments(max_unavailable="100%"), dry_run=True)
     assert [phase.title for phase in state.phases if phase.name == "upgrade-nodes"][-1:] == [
-        f"Drain and upgrade w-1, w-2 to {NEW}"
+        f"Drain and upgrade w1, w2 to {NEW}"
     ]
     batches = [(phase.name, phase.batch) for phase in state.phases if phase.batch]
     order = ["gate", "record-connectivity", "upgrade-nodes", "check-connectivity"]
-    assert batches == [(name, ("w-1", "w-2")) for name in order]
-    assert running.world.coordinator.records.require_cluster().upgrade is None
+    assert batches == [(name, ("w1", "w2")) for name in order]
+    assert cluster.coordinator.records.require_cluster().upgrade is None
 
 
 @pytest.mark.parametrize(
@@ -195,142 +186,126 @@ async def test_workers_are_upgraded_in_batches(running: Running) -> None:
         ({"version": "v1.37.0"}, "no bundle for v1.37.0|one at a time"),
         ({"version": OLD}, "already runs v1.35.6"),
         ({"version": "v1.34.1"}, "older than v1.35.6"),
-        ({"hosts": ("cp-1", "cp-9")}, "no host cp-9"),
+        ({"hosts": ("cp1", "cp9")}, "no host cp9"),
         ({"max_unavailable": "0"}, "percentage"),
     ],
 )
-async def test_invalid_upgrades_are_refused(running: Running, wanted: dict[str, Any], words: str) -> None:
-    await cluster(running, ENTRIES[:1])
-    with pytest.raises(grpc.aio.AioRpcError, match=words):
-        await running.start("upgrade", options(**{"hosts": ("cp-1",), **wanted}))
+def test_invalid_upgrades_are_refused(simulate, wanted, words):
+    cluster = simulate(1, 0)
+    with pytest.raises(KubefortError, match=words):
+        cluster.start("upgrade", upgrade_arguments(**wanted))
 
 
-async def test_unsupported_flags_are_reported(running: Running) -> None:
+def test_unsupported_flags_are_reported(simulate):
     """Bootstrap refuses them; an upgrade warns and omits them."""
-    with pytest.raises(grpc.aio.AioRpcError, match=f"{NEW}.* --feature-gates=TopologyAwareHints=true"):
-        await running.start("bootstrap", arguments(ENTRIES[:1], kubernetes_version=NEW, components=PARTLY_UNSUPPORTED))
-    await cluster(running, ENTRIES[:1], components=PARTLY_UNSUPPORTED)
-    state = await running.start("upgrade", options(("cp-1",)), dry_run=True)
+    arguments = bootstrap_arguments(entries(1, 0), kubernetes_version=NEW, components=PARTLY_UNSUPPORTED)
+    with pytest.raises(KubefortError, match=f"{NEW}.* --feature-gates=TopologyAwareHints=true"):
+        simulate(0, 0).start("bootstrap", arguments)
+    state = simulate(1, 0, components=PARTLY_UNSUPPORTED).start("upgrade", upgrade_arguments(), dry_run=True)
     assert any("TopologyAwareHints=true" in each and "omitted" in each for each in state.warnings)
 
 
-async def test_bundle_without_binaries_for_systemd_units_is_refused(running: Running) -> None:
-    await cluster(running, ENTRIES[:1])
-    running.world.coordinator.publisher.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
-    with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
-        await running.start("upgrade", options(("cp-1",)))
+def test_bundle_without_binaries_for_systemd_units_is_refused(simulate):
+    cluster = simulate(1, 0)
+    cluster.coordinator.publisher.update_host("cp1", run_modes={"kube-controller-manager": "systemd"})
+    with pytest.raises(KubefortError, match="no binaries, for kube-controller-manager"):
+        cluster.start("upgrade", upgrade_arguments())
 
 
-async def test_unhealthy_etcd_member_blocks_the_upgrade(running: Running) -> None:
-    await cluster(running, ENTRIES[:3])
-    runner = running.world.server.runner
-    running.fakes.etcd.sick.add("https://192.0.2.3:2379")
-    id = (await running.start("upgrade", options(PLANES))).id
-    await running.world.until(lambda: "etcd on " in runner.state(id).phases[0].waiting_for)
-    assert steps(running, "cp-1") == [OLD]
-    running.fakes.etcd.sick.clear()
-    assert (await running.end(id)).status == "succeeded"
+def test_unhealthy_etcd_member_blocks_the_upgrade(simulate):
+    cluster = simulate(3, 0)
+    cluster.host("cp3").member.errors = ("corrupt",)
+    cluster.start("upgrade", upgrade_arguments())
+    cluster.wait(10)
+    assert "etcd on " in cluster.operation().phases[0].waiting_for
+    assert [steps(cluster, name) for name in PLANES] == [[OLD]] * 3
+    cluster.host("cp3").member.errors = ()
+    assert cluster.finish().status == "succeeded"
 
 
-async def test_gate_timeout_pauses_the_upgrade_until_resumed(running: Running) -> None:
-    await cluster(running, ENTRIES[:4])
-    kubernetes = running.fakes.kubernetes
-    ready = {"status": {"conditions": [{"type": "Ready", "status": "True"}]}}
-    replacement = pod("web-2", "w-1")
-    wanted = options(ALL_HOSTS[:4], gate=GateSettings(0.0, timeout_s=0.0))
-    kubernetes.on_evict = lambda: kubernetes.pods.append(replacement)
-    kubernetes.pods += [pod("web-1", "cp-2") | ready, pod("old", "w-1", owner="Job")]
-    state = await upgrade(running, wanted)
+def test_gate_timeout_pauses_the_upgrade_until_resumed(cluster):
+    def replace_with_unready_pod(request):
+        if (request.name, request.target.part, request.is_dry_run) == ("web-1", "eviction", False):
+            cluster.api.add(replacement, pinned=True)
+
+    original = pod("web-1", "w1")
+    replacement = rest.merged(original, {"metadata": {"name": "web-2"}, "spec": {"nodeName": "cp1"}, **NOT_READY})
+    cluster.api.add(original)
+    cluster.api.add(pod("old", "cp1", owner="DaemonSet") | NOT_READY, pinned=True)
+    cluster.intercept(replace_with_unready_pod)
+    gate = GateSettings(0.0, timeout_s=30.0)
+    state = upgrade(cluster, gate=gate)
     assert (state.status, state.phases[-1].status) == ("paused", "pending"), state.error
-    assert "waiting for the pods of ReplicaSet default/ to be ready again (0 of 1 ready)" in state.error
-    assert steps(running, "cp-2")[-1] == f"{OLD} node"
-    assert steps(running, "cp-3")[-1] == f"{OLD} artifacts"
-    replacement.update(ready)
-    kubernetes.on_evict = lambda: None
-    assert (await upgrade(running, wanted)).status == "succeeded", "workloads that were already unready are ignored"
+    assert "waiting for the pods of ReplicaSet default/web-1 to be ready again (0 of 1 ready)" in state.error
+    assert [steps(cluster, name)[-1] for name in ("w1", "w2")] == [f"{OLD} node", f"{OLD} artifacts"]
+    cluster.api.unpin("pods", cluster.api.get("pods", "web-2", "default"))
+    assert upgrade(cluster, gate=gate).status == "succeeded", "workloads that were already unready are ignored"
 
 
-async def test_pause_takes_effect_after_the_current_phase(running: Running) -> None:
-    await cluster(running, ENTRIES[:4])
-    kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
-    kubernetes.pods.append(pod("web", "cp-2"))
-    kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", options(ALL_HOSTS[:4]))).id
-    await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
-    async with running.world.control() as stub:
-        await stub.AbortOperation(control_pb2.AbortOperationRequest(id=id, pause=True), timeout=LONG)
-    assert runner.state(id).status == "running"
-    kubernetes.budgets.clear()
-    assert (await running.end(id)).status == "paused"
-    assert steps(running, "cp-2")[-1] == f"{OLD} node"
-    assert steps(running, "cp-3")[-1] == f"{OLD} artifacts"
-    runner.resume(id)
-    assert (await running.end(id)).status == "succeeded"
+def test_pause_takes_effect_after_the_current_phase(cluster):
+    allow = protect_pod(cluster, "web", "cp1")
+    id = cluster.start("upgrade", upgrade_arguments()).id
+    wait_for(cluster, "default/web")
+    cluster.call("AbortOperation", id=id, pause=True)
+    assert cluster.operation().status == "running"
+    allow()
+    assert cluster.finish().status == "paused"
+    assert [steps(cluster, host.name)[-1] for host in cluster.hosts] == [f"{OLD} node", *[f"{OLD} artifacts"] * 2]
+    assert cluster.resume().status == "succeeded"
 
 
-async def test_upgrade_is_refused_during_a_join(running: Running) -> None:
-    await cluster(running, ENTRIES[:4])
-    host = running.world.host("w-2")
-    join = (await host.enrol(await running.world.token("worker"))).operation_id  # its agent is not started yet
-    with pytest.raises(grpc.aio.AioRpcError, match=f"is running.*{join}"):
-        await running.start("upgrade", options(ALL_HOSTS[:4]))
-    host.start()
-    assert (await running.end(join)).status == "succeeded"
-    assert (await upgrade(running, options())).status == "succeeded"
+def test_upgrade_is_refused_during_a_join(simulate):
+    cluster = simulate(1, 0)
+    host = cluster.join("w1", is_stuck=True)
+    with pytest.raises(Refused, match=f"is running.*{cluster.operation('join').id}"):
+        upgrade(cluster)
+    host.is_stuck = False
+    assert cluster.finish("join").status == "succeeded"
+    assert upgrade(cluster).status == "succeeded"
 
 
-async def test_host_that_joined_during_a_pause_is_drained_and_upgraded_too(running: Running) -> None:
-    await cluster(running, ENTRIES[:4])
-    kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
-    kubernetes.pods.append(pod("web", "cp-1"))
-    kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", options(ALL_HOSTS[:4]))).id
-    await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
-    runner.abort(id)
-    kubernetes.budgets.clear()
-    _, join = await running.join("w-2", "worker")
-    assert (await running.end(join)).status == "succeeded"
-    runner.resume(id)
-    ended = await running.end(id)
-    assert (ended.status, "cordon w-2" in kubernetes.log) == ("succeeded", True)
-    assert steps(running, "w-2")[:3] == [OLD, f"{OLD} artifacts", f"{OLD} node"]
+def test_host_that_joined_during_a_pause_is_drained_and_upgraded_too(simulate):
+    cluster = simulate(1, 1)
+    allow = protect_pod(cluster, "web", "cp1")
+    cluster.start("upgrade", upgrade_arguments())
+    wait_for(cluster, "default/web")
+    cluster.abort()
+    allow()
+    cluster.join("w2")
+    assert cluster.finish("join").status == "succeeded"
+    assert (cluster.resume("upgrade").status, "cordon w2" in cordons(cluster.writes)) == ("succeeded", True)
+    assert steps(cluster, "w2")[:3] == [OLD, f"{OLD} artifacts", f"{OLD} node"]
 
 
-async def test_dry_run_warns_about_removed_apis(running: Running) -> None:
-    await cluster(running, ENTRIES[:1])
+def test_dry_run_warns_about_removed_apis(simulate):
+    cluster = simulate(1, 0)
     line = 'apiserver_requested_deprecated_apis{group="g",version="v1beta1",resource="things",removed_release="1.36"} 1'
-    running.fakes.kubernetes.metrics_ = f"{line}\n{line.replace('1.36', '1.37')}"
-    state = await running.start("upgrade", options(("cp-1",)), dry_run=True)
+    metrics = f"{line}\n{line.replace('1.36', '1.37')}".encode()
+    cluster.intercept(lambda request: (200, metrics) if request.target.path == "/metrics" else None)
+    state = cluster.start("upgrade", upgrade_arguments(), dry_run=True)
     (warning,) = (each for each in state.warnings if "things" in each)
     assert ("g/v1beta1" in warning, "1.36" in warning) == (True, True)
 
 
 @pytest.mark.parametrize("rollback", [False, pytest.param(True, marks=pytest.mark.slow)])
-async def test_upgrade_survives_a_crash_at_every_journal_entry(running: Running, rollback: bool) -> None:
-    hosts = (*ENTRIES[:2], ENTRIES[3])
-    await cluster(running, hosts)
-    world, fakes, killer, names = running.world, running.fakes, Killer(), tuple(entry.name for entry in hosts)
+def test_upgrade_survives_a_crash_at_every_journal_entry(simulate, rollback):
+    cluster, version = simulate(2, 1), OLD if rollback else NEW
     if rollback:
-        await upgrade(running, options(names))
-    fakes.kubernetes.pods.append(pod("web", "w-1"))
-    await world.stop()
-    world.patch = killer.patch(fakes)
-    await world.start()
-    version = OLD if rollback else NEW
-    id = (await running.start("upgrade", options(names, version=version, rollback=rollback))).id
-    ended = await live_through(world, id)
+        upgrade(cluster)
+    cluster.api.add(pod("web", "w1"))
+    killer = Killer(cluster)
+    ended = killer.run("upgrade", upgrade_arguments(version=version, rollback=rollback))
     assert (ended.status, ended.error) == ("succeeded", "")
     assert len(killer.seen) == 4 * len(ended.phases)
-    assert {world.coordinator.publisher.spec(entry.name).cluster.kubernetes_version for entry in hosts} == {version}
-    assert not any(node["spec"].get("unschedulable") for node in fakes.kubernetes.nodes.values())
+    assert {cluster.coordinator.publisher.spec(host.name).cluster.kubernetes_version for host in cluster.hosts} == {
+        version
+    }
+    assert cordoned(cluster) == set()
 
 
-async def test_drained_node_stays_cordoned_until_uncordoned(running: Running) -> None:
-    await cluster(running, (ENTRIES[0], ENTRIES[3]))
-    kubernetes = running.fakes.kubernetes
-    kubernetes.pods.append(pod("web", "w-1"))
-    for kind, expected in (("drain", True), ("uncordon", None), ("cordon", True)):
-        state = await running.end((await running.start(kind, NodeArguments("w-1"))).id)
-        assert (state.status, state.error) == ("succeeded", "")
-        assert kubernetes.nodes["w-1"]["spec"]["unschedulable"] is expected
-    assert kubernetes.log == ["cordon w-1", "evict web", "uncordon w-1", "cordon w-1"]
+def test_drained_node_stays_cordoned_until_uncordoned(cluster):
+    cluster.api.add(pod("web", "w1"))
+    for kind, expected in (("drain", {"w1"}), ("uncordon", set()), ("cordon", {"w1"})):
+        state = cluster.run(kind, NodeArguments("w1"))
+        assert (state.status, state.error, cordoned(cluster)) == ("succeeded", "", expected)
+    assert drain_log(cluster) == ["cordon w1", "evict web", "uncordon w1", "cordon w1"]

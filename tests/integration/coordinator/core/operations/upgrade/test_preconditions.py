@@ -1,84 +1,74 @@
 """What must be true before a bundle is used: its architecture, and the preconditions of etcd 3.7."""
 
 import json
-from pathlib import Path
 
-import grpc.aio
-import msgspec
 import pytest
 from kubefort.errors import Refused
 from kubefort.model.operations.operation import ComponentUpgradeArguments
-from kubefort.model.settings.cluster import ComponentSettings, HostEntry
-from kubefort.pki import identity
-from kubefort.v1 import control_pb2
+from kubefort.model.settings.cluster import ComponentSettings
+from msgspec.structs import replace
 
 from tests.explore.bundles import bundle
-from tests.support.coordinator.running import Running, arguments
-from tests.support.coordinator.upgrade import NEW, OLD, cluster, options
+from tests.explore.rollouts import (
+    bootstrap,
+    upgrade_arguments,
+)
+from tests.explore.templates import NEW, OLD, bootstrap_arguments, entries
 
-ONE = (HostEntry("cp-1", "control-plane"),)
 EXPERIMENTAL = {"etcd": ComponentSettings(extra_args={"experimental-compaction-batch-limit": "500"})}
 
 
-def make(running: Running, version: str, etcd: str = "3.6.13", architecture: str = "amd64") -> Path:
-    directory = bundle(running.world.directory / f"{version}-{etcd}", version, etcd=etcd)
+def for_arm64(directory):
     manifest = directory / "manifest.json"
-    manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"architecture": architecture}))
-    return directory
+    manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"architecture": "arm64"}))
 
 
-async def refusal(running: Running, kind: str, request: object) -> str:
-    with pytest.raises(grpc.aio.AioRpcError) as raised:
-        await running.start(kind, request, dry_run=True)
-    error = identity.as_error(raised.value)
-    assert isinstance(error, Refused)
-    return error.message
+def refusal(cluster, kind, request):
+    with pytest.raises(Refused) as raised:
+        cluster.start(kind, request, dry_run=True)
+    return raised.value.message
 
 
-def requests() -> dict[str, object]:
-    component = ComponentUpgradeArguments(NEW, hosts=("cp-1",), component="etcd")
-    return {"upgrade": options(("cp-1",)), "upgrade-component": component}
+def requests():
+    return {"upgrade": upgrade_arguments(), "upgrade-component": ComponentUpgradeArguments(NEW, component="etcd")}
 
 
-async def test_etcd_3_7_needs_3_6_11_first(running: Running) -> None:
-    bundles = running.world.coordinator.bundles
-    bundles.add(make(running, OLD, "3.6.10"))
-    bundles.add(make(running, NEW, "3.7.0"))
-    await cluster(running, ONE)
+def test_etcd_3_7_needs_3_6_11_first(cluster):
+    cluster.add_bundle(OLD, "3.6.10")
+    cluster.add_bundle(NEW, "3.7.0")
     for kind, request in requests().items():
-        assert "3.6.11" in await refusal(running, kind, request)
-    bundles.add(make(running, OLD, "3.6.11"))
+        assert "3.6.11" in refusal(cluster, kind, request)
+    cluster.add_bundle(OLD, "3.6.11")
     for kind, request in requests().items():
-        assert (await running.start(kind, request, dry_run=True)).phases
+        assert cluster.start(kind, request, dry_run=True).phases
 
 
-async def test_etcd_3_7_takes_no_experimental_flag(running: Running) -> None:
-    running.world.coordinator.bundles.add(make(running, NEW, "3.7.0"))
-    flag = "--experimental-compaction-batch-limit"
-    assert flag in await refusal(running, "bootstrap", arguments(ONE, components=EXPERIMENTAL))
-    await cluster(running, ONE, components=EXPERIMENTAL)
+def test_etcd_3_7_takes_no_experimental_flag(simulate):
+    cluster, flag = simulate(0, 0), "--experimental-compaction-batch-limit"
+    cluster.add_bundle(NEW, "3.7.0")
+    arguments = bootstrap_arguments(entries(1, 0), kubernetes_version=NEW, components=EXPERIMENTAL)
+    assert flag in refusal(cluster, "bootstrap", arguments)
+    bootstrap(cluster, entries(1, 0), components=EXPERIMENTAL)
     for kind, request in requests().items():
-        assert flag in await refusal(running, kind, request)
+        assert flag in refusal(cluster, kind, request)
 
 
-async def test_bundle_for_another_architecture_is_refused(running: Running) -> None:
-    await cluster(running, ONE)
-    coordinator, foreign = running.world.coordinator, make(running, NEW, architecture="arm64")
-    facts = msgspec.structs.replace(coordinator.records.require_host("cp-1").facts, architecture="x86_64")
-    coordinator.publisher.update_host("cp-1", facts=facts)
-    async with running.world.control() as stub:
-        with pytest.raises(grpc.aio.AioRpcError) as raised:
-            await stub.AddBundle(control_pb2.AddBundleRequest(directory=str(foreign)))
-    assert isinstance(identity.as_error(raised.value), Refused)
+def test_bundle_for_another_architecture_is_refused(cluster):
+    coordinator, foreign = cluster.coordinator, bundle(cluster.directory / "foreign", NEW)
+    for_arm64(foreign)
+    facts = replace(coordinator.records.require_host("cp1").facts, architecture="x86_64")
+    cluster.host("cp1").other_facts["architecture"] = "x86_64"
+    coordinator.publisher.update_host("cp1", facts=facts)
+    with pytest.raises(Refused):
+        cluster.call("AddBundle", directory=str(foreign))
     assert coordinator.bundles.get(NEW).architecture == "amd64"
     coordinator.bundles.add(foreign)
-    assert "arm64" in await refusal(running, "upgrade", options(("cp-1",)))
+    assert "arm64" in refusal(cluster, "upgrade", upgrade_arguments())
 
 
-async def test_host_of_another_architecture_is_not_enrolled(running: Running) -> None:
-    await cluster(running, ONE)
-    with pytest.raises(grpc.aio.AioRpcError) as raised:
-        await running.join("w-1", "worker", architecture="aarch64")
-    assert isinstance(identity.as_error(raised.value), Refused)
-    assert running.world.coordinator.records.host("w-1") is None
-    await running.join("w-2", "worker", architecture="x86_64")
+def test_host_of_another_architecture_is_not_enrolled(cluster):
+    with pytest.raises(Refused):
+        cluster.join("w3", other_facts={"architecture": "aarch64"})
+    assert cluster.coordinator.records.host("w3") is None
+    cluster.join("w4", other_facts={"architecture": "x86_64"})
+    assert cluster.coordinator.records.host("w4") is not None

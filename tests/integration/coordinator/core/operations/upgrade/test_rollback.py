@@ -1,123 +1,113 @@
 """Rolling back an upgrade, and skipping unreachable workers."""
 
-import grpc.aio
 import pytest
-from kubefort.errors import Refused
+from kubefort.errors import KubefortError, Refused
 from kubefort.model.hosts.status import Check
+from msgspec.structs import replace
 
-from tests.support.coordinator.faults import crashing, runs
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import (
-    ALL_HOSTS,
-    ENTRIES,
-    NEW,
-    OLD,
-    PLANES,
-    cluster,
-    options,
-    pod,
+from tests.explore.objects import cordons, evictions, pod
+from tests.explore.rollouts import (
+    cordoned,
+    protect_pod,
+    roll_back,
+    runs,
     steps,
-    steps_since,
     upgrade,
+    upgrade_arguments,
+    wait_for,
 )
+from tests.explore.templates import NEW, OLD
+
+BACK = upgrade_arguments(version=OLD, rollback=True)
 
 
-async def test_rollback_runs_in_reverse_order(running: Running) -> None:
-    await cluster(running)
-    assert (await upgrade(running, options())).status == "succeeded"
-    planned = await running.start("upgrade", options(version=OLD, rollback=True), dry_run=True)
-    assert "data" in [each.kind for each in planned.losses]
-    running.fakes.kubernetes.pods.append(pod("web", "w-1"))
-    state = await upgrade(running, options(version=OLD, rollback=True))
+def rolled_back(state):
+    return [phase.host for phase in state.phases if phase.name == "roll-back-nodes"]
+
+
+def test_rollback_runs_in_reverse_order(simulate):
+    cluster = simulate(2, 2)
+    upgraded = [phase.host for phase in upgrade(cluster).phases if phase.name == "upgrade-nodes"]
+    assert "data" in [each.kind for each in cluster.start("upgrade", BACK, dry_run=True).losses]
+    cluster.api.add(pod("web", "w1"))
+    for host in cluster.hosts:
+        del host.specs[:-1]
+    state = roll_back(cluster)
     assert (state.status, state.error, state.title) == ("succeeded", "", f"Roll back to {OLD}")
-    back = [f"{OLD} node", f"{OLD} artifacts"]
-    for name in PLANES:
-        assert steps_since(running, name, NEW) == [NEW, *back, OLD]
-    assert steps_since(running, "w-1", NEW) == [NEW, f"{OLD} node", f"{OLD} artifacts", OLD]
-    order = [phase.host for phase in state.phases if phase.name == "roll-back-nodes"]
-    assert order == ["w-2", "w-1", "cp-3", "cp-2", "cp-1"]
-    coordinator = running.world.coordinator
-    assert coordinator.records.require_cluster().cluster.kubernetes_version == OLD
-    assert "evict web" in running.fakes.kubernetes.log
-    with pytest.raises(grpc.aio.AioRpcError, match=f"already runs {OLD}"):
-        await running.start("upgrade", options(version=OLD, rollback=True, max_unavailable="2"))
-    assert (await upgrade(running, options())).status == "succeeded"
+    for host in cluster.hosts:
+        assert steps(cluster, host.name) == [NEW, f"{OLD} node", f"{OLD} artifacts", OLD]
+    assert rolled_back(state) == upgraded[::-1] == ["w2", "w1", "cp1", "cp2"]
+    assert cluster.coordinator.records.require_cluster().cluster.kubernetes_version == OLD
+    assert "web" in evictions(cluster.writes)
+    with pytest.raises(KubefortError, match=f"already runs {OLD}"):
+        cluster.start("upgrade", replace(BACK, max_unavailable="2"))
+    assert upgrade(cluster).status == "succeeded"
 
 
-async def test_rollback_is_refused_if_the_old_bundle_cannot_run_later_settings(running: Running) -> None:
-    await cluster(running, ENTRIES[:1])
-    assert (await upgrade(running, options(ALL_HOSTS[:1]))).status == "succeeded"
-    running.world.coordinator.publisher.update_host("cp-1", run_modes={"kube-controller-manager": "systemd"})
-    with pytest.raises(grpc.aio.AioRpcError, match=f"{OLD}.*kube-controller-manager"):
-        await running.start("upgrade", options(ALL_HOSTS[:1], version=OLD, rollback=True))
+def test_rollback_is_refused_if_the_old_bundle_cannot_run_later_settings(simulate):
+    cluster = simulate(1, 0)
+    assert (upgrade(cluster)).status == "succeeded"
+    cluster.coordinator.publisher.update_host("cp1", run_modes={"kube-controller-manager": "systemd"})
+    with pytest.raises(KubefortError, match=f"{OLD}.*kube-controller-manager"):
+        cluster.start("upgrade", BACK)
 
 
-async def test_rollback_of_a_partial_upgrade_touches_only_upgraded_hosts(running: Running) -> None:
-    await cluster(running, ENTRIES[:4])
-    kubernetes, runner = running.fakes.kubernetes, running.world.server.runner
-    kubernetes.pods.append(pod("web", "cp-2"))
-    kubernetes.budgets["web"] = "no"
-    id = (await running.start("upgrade", options(ALL_HOSTS[:4]))).id
-    await running.world.until(lambda: any("default/web" in phase.waiting_for for phase in runner.state(id).phases))
-    back = options(ALL_HOSTS[:4], version=OLD, rollback=True)
-    runner.abort(id)
-    await running.world.until(lambda: running.world.coordinator.records.require_host("cp-2").cordon is None)
-    state = await upgrade(running, back)
+def test_rollback_of_a_partial_upgrade_touches_only_upgraded_hosts(simulate):
+    cluster = simulate(3, 1)
+    records = cluster.coordinator.records
+    protect_pod(cluster, "web", "cp3")
+    id = cluster.start("upgrade", upgrade_arguments()).id
+    wait_for(cluster, "default/web")
+    cluster.abort()
+    cluster.wait_until(lambda: records.require_host("cp3").cordon is None)
+    state = roll_back(cluster)
     assert (state.status, state.error) == ("succeeded", "")
-    assert [phase.host for phase in state.phases if phase.name == "roll-back-nodes"] == ["cp-1"], "cp-2 was not drained"
+    assert rolled_back(state) == ["cp2"], "cp3 was not drained"
     assert "commit-version" not in [phase.name for phase in state.phases], "its objects had not changed yet"
-    assert steps(running, "cp-3") == steps(running, "w-1") == [OLD, f"{OLD} artifacts"]
-    assert not any(
-        host.node_upgrade or host.version or host.cordon for host in running.world.coordinator.records.hosts()
-    )
+    assert steps(cluster, "cp1") == steps(cluster, "w1") == [OLD, f"{OLD} artifacts"]
+    assert not any(host.node_upgrade or host.version or host.cordon for host in records.hosts())
     with pytest.raises(Refused, match="superseded"):
-        runner.resume(id)
+        cluster.resume(id)
 
 
-async def test_unreachable_worker_can_be_skipped_and_upgraded_later(running: Running) -> None:
-    await cluster(running)
-    offline = running.world.host_named("w-1")
-    await offline.stop()
-    wanted = options(skipped=("w-1",))
-    warnings = " ".join((await running.start("upgrade", wanted, dry_run=True)).warnings)
-    assert all(fact in warnings for fact in (f"w-1 stays at {OLD}", f"`kfctl upgrade apply {NEW}`"))
-    assert "w-1 is unreachable" in " ".join((await running.start("upgrade", options(), dry_run=True)).warnings)
-    assert (await upgrade(running, wanted)).status == "succeeded"
-    assert running.world.coordinator.publisher.spec("w-1").cluster.kubernetes_version == OLD
-    assert running.world.coordinator.publisher.spec("w-2").cluster.kubernetes_version == NEW
-    offline.start()
-    assert (await upgrade(running, options())).status == "succeeded"
-    assert steps(running, "w-1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
-    with pytest.raises(grpc.aio.AioRpcError, match=f"already runs {NEW}"):
-        await running.start("upgrade", options(max_unavailable="2"))
+def test_unreachable_worker_can_be_skipped_and_upgraded_later(cluster):
+    def warnings(**changes):
+        return " ".join(cluster.start("upgrade", upgrade_arguments(**changes), dry_run=True).warnings)
+
+    cluster.stop_agent("w1")
+    assert all(fact in warnings(skipped=("w1",)) for fact in (f"w1 stays at {OLD}", f"`kfctl upgrade apply {NEW}`"))
+    assert "w1 is unreachable" in warnings()
+    assert upgrade(cluster, skipped=("w1",)).status == "succeeded"
+    assert [cluster.coordinator.publisher.spec(name).cluster.kubernetes_version for name in ("w1", "w2")] == [OLD, NEW]
+    cluster.start_agent("w1")
+    assert upgrade(cluster).status == "succeeded"
+    assert steps(cluster, "w1") == [OLD, f"{OLD} artifacts", f"{OLD} node", NEW]
+    with pytest.raises(KubefortError, match=f"already runs {NEW}"):
+        upgrade(cluster, max_unavailable="2")
 
 
-async def test_skipped_worker_that_is_connected_cannot_fail_or_delay_the_upgrade(running: Running) -> None:
-    await cluster(running, ENTRIES[:4])
-    hostile = running.world.host_named("w-1")
-    hostile.preflight, hostile.reports = (Check("Forged", "error", "no"),), False
-    assert (await upgrade(running, options(ALL_HOSTS[:4], skipped=("w-1",)))).status == "succeeded"
+def test_skipped_worker_that_is_connected_cannot_fail_or_delay_the_upgrade(simulate):
+    cluster = simulate(1, 1)
+    cluster.host("w1").preflight = (Check("Forged", "error", "no"),)
+    cluster.host("w1").is_mute = True
+    assert upgrade(cluster, skipped=("w1",)).status == "succeeded"
 
 
 @pytest.mark.parametrize("waits_for", ["drain", "health"])
-async def test_rollback_interrupts_a_running_upgrade(running: Running, waits_for: str) -> None:
-    await cluster(running, ENTRIES[:4])
-    kubernetes, runner, world = running.fakes.kubernetes, running.world.server.runner, running.world
+def test_rollback_interrupts_a_running_upgrade(simulate, waits_for):
+    cluster = simulate(3, 1)
     if waits_for == "drain":
-        kubernetes.pods.append(pod("web", "cp-2"))
-        kubernetes.budgets["web"] = "no"
+        protect_pod(cluster, "web", "cp3")
     else:
-        world.host_named("cp-2").fault = crashing("kube-scheduler", runs(NEW))
-    id = (await running.start("upgrade", options(ALL_HOSTS[:4]))).id
-    await world.until(lambda: "cordon cp-2" in kubernetes.log)
-    await world.until(lambda: waits_for == "drain" or runs(NEW)(world.host_named("cp-2").specs[-1]))
-    back = options(ALL_HOSTS[:4], version=OLD, rollback=True)
-    await running.start("upgrade", back, dry_run=True)
-    assert runner.state(id).status == "running"
-    with pytest.raises(grpc.aio.AioRpcError, match="is running"):
-        await running.start("upgrade", options(ALL_HOSTS[:4], max_unavailable="2"))
-    state = await upgrade(running, back)
-    assert (state.status, state.error, runner.state(id).status) == ("succeeded", "", "aborted")
-    assert [phase.host for phase in state.phases if phase.name == "roll-back-nodes"] == ["cp-2", "cp-1"]
-    assert not any(runs(NEW)(world.coordinator.publisher.spec(name)) for name in ALL_HOSTS[:4])
-    assert not any(node["spec"].get("unschedulable") for node in kubernetes.nodes.values())
+        cluster.host("cp3").bad_releases["kube-apiserver"] = {NEW}
+    id = cluster.start("upgrade", upgrade_arguments()).id
+    cluster.wait_until(lambda: "cordon cp3" in cordons(cluster.writes))
+    cluster.wait_until(lambda: waits_for == "drain" or cluster.host("cp3").logs)
+    cluster.start("upgrade", BACK, dry_run=True)
+    assert cluster.operation(id).status == "running"
+    with pytest.raises(Refused, match="is running"):
+        upgrade(cluster, max_unavailable="2")
+    state = roll_back(cluster)
+    assert (state.status, state.error, cluster.operation(id).status) == ("succeeded", "", "aborted")
+    assert rolled_back(state) == ["cp3", "cp2"]
+    assert ({runs(host.spec) for host in cluster.hosts}, cordoned(cluster)) == ({OLD}, set())

@@ -1,37 +1,26 @@
 """Upgrade artifacts: control-plane hosts download one at a time, and workers concurrently."""
 
-from pathlib import Path
-
 from kubefort_coordinator.core.engine.phase import DONE, Wait
 from kubefort_coordinator.core.operations.upgrade.cluster_phases import DistributeArtifacts
 from kubefort_coordinator.core.state.records.documents import UpgradeRecord
+from msgspec.structs import replace
 
-from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
-
-NEW = "v1.37.0"
-
-
-def downloading(fleet: Fleet) -> list[str]:
-    return [host.name for host in fleet.coordinator.records.hosts() if host.node_upgrade is not None]
+from tests.explore.templates import NEW, OLD
 
 
-async def test_one_control_plane_at_a_time_and_workers_at_once(tmp_path: Path) -> None:
-    fleet = Fleet(tmp_path)
-    try:
-        await fleet.until_reported()
-        for name in (*HOSTS, "w1"):
-            fleet.coordinator.publisher.update_host(name, joined=True)
-        await fleet.until_reported()
-        fleet.coordinator.publisher.update_cluster(upgrade=UpgradeRecord("v1.36.2", NEW, HOSTS, (("w1",),)))
-        fleet.deaf = {*HOSTS, "w1"}
-        phase = DistributeArtifacts(version=NEW)
-        order = []
-        for name in HOSTS:
-            assert isinstance(await phase.run(fleet.coordinator), Wait)
-            order.append(downloading(fleet))
-            fleet.take_up(name, fleet.coordinator.publisher.spec(name))
-        assert order == [["cp1", "w1"], ["cp1", "cp2", "w1"], ["cp1", "cp2", "cp3", "w1"]]
-        fleet.take_up("w1", fleet.coordinator.publisher.spec("w1"))
-        assert await phase.run(fleet.coordinator) is DONE
-    finally:
-        await fleet.close()
+def test_one_control_plane_at_a_time_and_workers_at_once(simulate):
+    def downloading():
+        return [host.name for host in cluster.hosts if host.spec.upgrade is not None]
+
+    cluster = simulate(3, 1)
+    for host in cluster.hosts:
+        host.edit_status = lambda spec, status: replace(status, converged=False) if spec.upgrade else status
+    cluster.coordinator.publisher.update_cluster(upgrade=UpgradeRecord(OLD, NEW, ("cp1", "cp2", "cp3"), (("w1",),)))
+    phase, order = DistributeArtifacts(version=NEW), []
+    for host in cluster.hosts:
+        assert isinstance(cluster.do(phase.run(cluster.coordinator)), Wait)
+        order.append(downloading())
+        host.edit_status = None
+        cluster.wait()
+    assert order[:3] == [["cp1", "w1"], ["cp1", "cp2", "w1"], ["cp1", "cp2", "cp3", "w1"]]
+    assert cluster.do(phase.run(cluster.coordinator)) is DONE
