@@ -21,7 +21,7 @@ from tests.explore.bundles import bundle
 from tests.fuzz import api_objects, host_files
 from tests.fuzz.inputs import TEXTS, VALID, Inputs
 from tests.fuzz.result import Result
-from tests.support.coordinator.world import World
+from tests.support.coordinator.loopback import Loopback
 from tests.support.paths import REPOSITORY
 
 Case = tuple[bytes, Callable[[bytes], object]]
@@ -85,8 +85,7 @@ def _bundle_manifests(inputs: Inputs, directory: Path) -> Iterator[Case]:
 
 
 def _backups(inputs: Inputs, directory: Path) -> Iterator[Case]:
-    for held in World(directory).ports:
-        held.close()
+    Loopback(directory).release_ports()
     packed = backup_file.archive(backup_file.contents(directory / "state"))
     key, target = encryption.new_key(), directory / "restored"
     encrypted = encryption.encrypt(packed, encryption.public_key(key))

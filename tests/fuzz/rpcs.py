@@ -1,4 +1,4 @@
-"""Fuzz every RPC of a real coordinator over TLS, as each kind of caller. etcd and the API server are fakes.
+"""Fuzz every RPC of a real coordinator over TLS, as each kind of caller. etcd and Kubernetes are simulated.
 
 A crash is an exception that the coordinator did not expect, or output that kfctl cannot show afterwards. A call is
 unauthorised if it gets past the access check although CALLERS forbids it, if its answer contains a secret that the
@@ -10,6 +10,7 @@ import contextlib
 import logging
 import re
 import sys
+import time
 from collections.abc import Iterator, MutableMapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,8 +25,9 @@ from kfctl.output import certificates, status, vip
 from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import KubefortError
 from kubefort.model import document
+from kubefort.model.hosts.status import Event
 from kubefort.model.reports.overview import Overview
-from kubefort.model.settings.cluster import ComponentSettings, HostEntry
+from kubefort.model.settings.cluster import Cluster, ComponentSettings
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
@@ -34,12 +36,13 @@ from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
 from kubefort_coordinator.core.util.budget import TokenBucket
 
+from tests.explore.bundles import bundle
 from tests.fuzz import messages
-from tests.fuzz.inputs import VALID, Inputs
+from tests.fuzz.inputs import HOSTS, VALID, Inputs
 from tests.fuzz.result import Result
-from tests.support.coordinator.fakes import FakeEtcd, FakeKubernetes
-from tests.support.coordinator.running import Running, arguments, events, serving
-from tests.support.coordinator.world import LONG, World
+from tests.support.coordinator.loopback import LONG, Loopback
+from tests.support.fleet.agents import SimulatedFleet
+from tests.support.fleet.cluster import NEW, FleetControlPlane, store_joined
 
 SECRET = "planted-secret"
 KEY = "PRIVATE KEY"
@@ -101,8 +104,8 @@ CALLERS = {
 """In the order in which they call: those who can take the cluster apart come last."""
 
 
-def _identity(world: World, caller: str) -> Identity | None:
-    fleet = world.coordinator.pki.fleet_ca
+def _identity(loopback: Loopback, agents: dict[str, Identity], caller: str) -> Identity | None:
+    fleet = loopback.coordinator.pki.fleet_ca
 
     def signed(name: str, organization: str = identity.OPERATORS, ca: CertificateAuthority = fleet) -> Identity:
         key = identity.new_key()
@@ -112,10 +115,10 @@ def _identity(world: World, caller: str) -> Identity | None:
         case "viewer" | "operator" | "admin":
             who = signed(f"fuzzing-{caller}")
             key_hash = identity.certificate_hash(who.certificate)
-            world.coordinator.records.put_operator(OperatorRecord(who.common_name, (key_hash,), caller))
+            loopback.coordinator.records.put_operator(OperatorRecord(who.common_name, (key_hash,), caller))
             return who
         case "worker" | "control plane":
-            return world.host_named("w-1" if caller == "worker" else "cp-1").identity
+            return agents["w-1" if caller == "worker" else "cp-1"]
         case "revoked agent":
             return signed("w-1", identity.AGENTS)
         case "revoked operator":
@@ -125,8 +128,8 @@ def _identity(world: World, caller: str) -> Identity | None:
     return None
 
 
-def _state(world: World, commands: list[object]) -> dict[str, object]:
-    records = world.coordinator.records
+def _state(loopback: Loopback, commands: list[object]) -> dict[str, object]:
+    records = loopback.coordinator.records
     return {
         "cluster": records.require_cluster().cluster if records.cluster() else None,
         "gate commands": len(commands),
@@ -196,17 +199,18 @@ def _methods(turn: _Turn) -> Iterator[Any]:
         yield turn.inputs.random.choice(turn.inputs.random.choice((messages.METHODS, allowed, deep)))
 
 
-async def _check_output(running: Running, result: Result) -> None:
+async def _check_output(loopback: Loopback, result: Result) -> None:
     """Show the state as kfctl does. No text of a caller may break the output or reach the terminal raw."""
     try:
-        async with running.world.control() as stub:
+        async with loopback.control() as stub:
             answer = await stub.GetOverview(control_pb2.GetOverviewRequest(), timeout=LONG)
+            async for response in stub.WatchEvents(control_pb2.WatchEventsRequest(), timeout=LONG):
+                document.decode(response.event, Event, "an event")
         overview = document.decode(answer.overview, Overview, "the overview")
         pages = [status.page(overview), status.hosts(overview), certificates.page(certificates.rows(overview), 0.0)]
         with contextlib.suppress(KubefortError):  # the cluster may have no virtual IP
             pages.append(vip.page(overview))
         pages += [text for each in diagnose(overview) for text in msgspec.structs.astuple(each)]
-        await events(running)
     except Exception as error:  # noqa: BLE001 - any other exception is a finding
         result.crash("kfctl", error, "the state after a caller's requests")
         return
@@ -217,19 +221,21 @@ async def _check_output(running: Running, result: Result) -> None:
 
 
 async def _take_turn(
-    world: World, caller: str, who: Identity | None, inputs: Inputs, count: int, result: Result
+    loopback: Loopback, caller: str, who: Identity | None, inputs: Inputs, count: int, result: Result
 ) -> None:
-    ca = world.operator.ca
-    own = world.host_named("cp-1" if caller == "control plane" else "w-1")
+    ca = loopback.operator.ca
+    own = loopback.coordinator.records.require_host("cp-1" if caller == "control plane" else "w-1")
     inputs.valid |= {
         "csr": (identity.new_csr(who.key if who else identity.new_key(), ""),),
-        "id": (*(each.state.id for each in world.coordinator.records.operations()), "abcdef"),
-        "own facts": (msgspec.to_builtins(own.facts),) * 3 + ({},),
-        "generation": (0, 1, own.specs[-1].generation),
+        "id": (*(each.state.id for each in loopback.coordinator.records.operations()), "abcdef"),
+        "own facts": (msgspec.to_builtins(msgspec.structs.replace(own.facts, time=time.time())),) * 3 + ({},),
+        "generation": (0, 1, loopback.coordinator.publisher.generation(own.name)),
         "term": (0,),
     }
-    fleet = identity.channel(world.fleet_address, who) if who else identity.enrolment_channel(world.fleet_address, ca)
-    async with fleet, identity.enrolment_channel(world.enrolment_address, ca) as enrolment:
+    fleet = (
+        identity.channel(loopback.fleet_address, who) if who else identity.enrolment_channel(loopback.fleet_address, ca)
+    )
+    async with fleet, identity.enrolment_channel(loopback.enrolment_address, ca) as enrolment:
         turn = _Turn(caller, inputs, result, fleet, enrolment, count)
         methods = _methods(turn)
         await asyncio.gather(*(turn.keep_calling(methods) for _ in range(CONCURRENT_CALLS)))
@@ -241,8 +247,7 @@ def _recording_exceptions(result: Result) -> Iterator[None]:
 
     def processor(logger: object, level: str, entry: MutableMapping[str, Any]) -> Any:
         error = sys.exception() if entry.get("exc_info") or level == "exception" else None
-        # An admin can start operations that need more of etcd or the API server than the fakes have.
-        if error and not (isinstance(error, AttributeError) and isinstance(error.obj, FakeEtcd | FakeKubernetes)):
+        if error:
             result.crash("coordinator", error, entry.get("event"))
         raise structlog.DropEvent
 
@@ -261,17 +266,17 @@ def _recording_exceptions(result: Result) -> Iterator[None]:
         structlog.configure(**before)
 
 
-async def _bootstrap(running: Running) -> None:
-    hosts = (HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker"), HostEntry("w-2", "worker"))
+def _store_cluster(loopback: Loopback) -> dict[str, Identity]:
+    """Store a cluster with a secret in its settings, and return the identities of its agents."""
+    loopback.coordinator.bundles.add(bundle(loopback.directory / "bundle", NEW))
     components = {"kube-apiserver": ComponentSettings(extra_args={"service-account-issuer": f"https://{SECRET}"})}
-    state = await running.start("bootstrap", arguments(hosts, components=components))
-    for entry in hosts:
-        await running.join(entry.name, entry.role)
-    assert (await running.end(state.id)).status == "succeeded"
+    cluster = Cluster(NEW, endpoint="192.0.2.1:6443", store="sqlite", key_algorithm="ECDSA-P256", components=components)
+    addresses = {name: f"192.0.2.{number}" for number, name in enumerate(HOSTS, start=1)}
+    return store_joined(loopback.coordinator, cluster, addresses)
 
 
 async def run(seed: str, count: int, directory: Path) -> Result:
-    """Bootstrap a cluster of simulated hosts, and send it at least `count` messages as each kind of caller."""
+    """Start a cluster of simulated hosts, and send it at least `count` messages as each kind of caller."""
     result, inputs = Result(), Inputs(seed, VALID)
     commands: list[object] = []
 
@@ -283,24 +288,28 @@ async def run(seed: str, count: int, directory: Path) -> Result:
         mock.patch("kubefort_coordinator.core.checks.health_gates.run", run_gate),
         mock.patch.object(TokenBucket, "delay", return_value=0.0),  # see UNTHROTTLED
     ):
-        async with serving(directory, UNTHROTTLED) as running:
-            await _bootstrap(running)
-            world = running.world
-            inputs.valid["sha256"] = tuple(each.sha256 for each in world.coordinator.publisher.artifacts())
+        async with contextlib.AsyncExitStack() as stack:
+            loopback = await stack.enter_async_context(
+                Loopback(directory, UNTHROTTLED, control_plane=FleetControlPlane())
+            )
+            agents = _store_cluster(loopback)
+            fleet = SimulatedFleet(directory / "hosts", loopback.fleet_address, agents, NEW)
+            await stack.enter_async_context(fleet.connected(loopback))
+            inputs.valid["sha256"] = tuple(each.sha256 for each in loopback.coordinator.publisher.artifacts())
             inputs.valid["directory"] = (str(directory / "bundle"),)
-            stopped = asyncio.create_task(world.server.wait())
+            stopped = asyncio.create_task(loopback.server.wait())
             for caller, rights in CALLERS.items():
                 inputs.valid["token"] = ("abcdef.0123456789abcdef",)
                 if caller == "holder of a worker token":
-                    inputs.valid["token"] = (await world.token("worker", uses=100),)
-                who = _identity(world, caller)
-                before = _state(world, commands)
-                await _take_turn(world, caller, who, inputs, count, result)
-                after = _state(world, commands)
+                    inputs.valid["token"] = (await loopback.token("worker", uses=100),)
+                who = _identity(loopback, agents, caller)
+                before = _state(loopback, commands)
+                await _take_turn(loopback, caller, who, inputs, count, result)
+                after = _state(loopback, commands)
                 for key in before.keys() | after.keys():
                     if before.get(key) != after.get(key) and not re.fullmatch(rights.changes, key):
                         result.unauthorised[f"{caller} changed {key}"] = f"{before.get(key)} to {after.get(key)}"
-                await _check_output(running, result)
+                await _check_output(loopback, result)
             if stopped.done() and (error := stopped.exception()):
                 result.crash("a background loop", error, seed)
             stopped.cancel()

@@ -11,9 +11,8 @@ from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.phase import Outcome, Phase, Wait
 
 from tests.support.coordinator.agent import NOTHING, Checks, install, no_checks, started
-from tests.support.coordinator.loopback import Loopback, serving
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.running import serving as old_serving
+from tests.support.coordinator.loopback import Loopback
+from tests.support.coordinator.running import Running, serving
 from tests.support.coordinator.world import POLL_S, World
 
 
@@ -25,7 +24,7 @@ def directory(tmp_path: Path) -> Path:
 @pytest.fixture
 async def loopback(tmp_path: Path) -> AsyncIterator[Loopback]:
     """Yield a coordinator without a cluster, with real TLS and real time."""
-    async with serving(tmp_path) as served:
+    async with Loopback(tmp_path) as served:
         yield served
 
 
@@ -40,7 +39,7 @@ async def world(directory: Path) -> AsyncIterator[World]:
 
 @pytest.fixture
 async def running(directory: Path) -> AsyncIterator[Running]:
-    async with old_serving(directory) as served:
+    async with serving(directory) as served:
         yield served
 
 
@@ -59,7 +58,7 @@ def unknown_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def short_polls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run a waiting phase again soon, because simulated hosts and servers are ready at once. Timeouts do not change."""
-    if "simulate" in request.fixturenames:
+    if {"simulate", "loopback"} & set(request.fixturenames):
         return
     once = Executor._run_once
 

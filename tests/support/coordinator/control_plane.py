@@ -5,7 +5,6 @@ from collections.abc import AsyncGenerator, Iterator
 from typing import Any
 from unittest.mock import patch
 
-import msgspec
 from kubefort.errors import Unavailable
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.kubernetes import http
@@ -24,15 +23,11 @@ class ControlPlane:
     """A cluster that is as healthy as the coordinator's records say. No request leaves the process.
 
     Each host that has joined has a Ready node with the version of its record, and its etcd member if it has one.
-
-    Attributes:
-        writes: The requests that have asked an API server for a change, without dry runs.
     """
 
     def __init__(self) -> None:
         self.etcd = Raft({})
         self.api = Api(self.etcd.data)
-        self.writes: list[rest.Request] = []
         self._kubelets: dict[str, Kubelet] = {}
         self.api.kubelets = self._kubelets
         self._changed_hosts: set[str] = set()
@@ -70,9 +65,11 @@ class ControlPlane:
             if host.etcd is not None and not any(member.name == name for member in self.etcd.members):
                 self.etcd.add(f"https://{host.address}:2380").start(name, ETCD_VERSION)
             version = running_version(self._records.require_cluster(), host)
-            self._kubelets[name] = Kubelet(version, "boot-1", host.address, silent_s=None)
-            self.api.register(name)
-            self.api._node(self.api.get("nodes", name))
+            kubelet = Kubelet(version, "boot-1", host.address, silent_s=None)
+            if self._kubelets.get(name) != kubelet:
+                self._kubelets[name] = kubelet
+                self.api.register(name)
+                self.api._node(self.api.get("nodes", name))
         self._changed_hosts.clear()
 
     def run_controllers(self) -> None:
@@ -105,15 +102,7 @@ class ControlPlane:
         if self._reconciled_revision != self.etcd.data.revision:
             self.run_controllers()
             self._reconciled_revision = self.etcd.data.revision
-        if method != "GET":
-            self.note_write(
-                rest.Request(hosts[0].name, method, rest.parse(path), msgspec.json.decode(body or b"{}"), None)
-            )
         return self.api.serve(method, path, body, accept)
-
-    def note_write(self, request: rest.Request) -> None:
-        if not request.is_dry_run:
-            self.writes.append(request)
 
     async def _watch(self, tls: object, server: str, *_: object) -> AsyncGenerator[bytes]:
         raise Unavailable(f"{server} serves no watches")

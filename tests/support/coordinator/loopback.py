@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from click.testing import CliRunner, Result
 from kfctl.api import credentials
@@ -88,7 +88,9 @@ class Machine:
 
 
 class Loopback:
-    """A coordinator's directory, its two ports and its admin. `serving` makes one and starts it.
+    """A coordinator's directory, its two ports and its admin. It serves within `async with`.
+
+    It has no cluster at first: records.py stores one.
 
     Apart from the essential controllers and "cordons", a controller runs only if the test starts it.
 
@@ -97,11 +99,17 @@ class Loopback:
         on_start: Each coordinator is passed to these functions before it serves.
     """
 
-    def __init__(self, directory: Path, limits: Limits | None = None, features: Sequence[Feature] = FEATURES) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        limits: Limits | None = None,
+        features: Sequence[Feature] = FEATURES,
+        control_plane: ControlPlane | None = None,
+    ) -> None:
         self.directory = directory
         self.limits = limits
         self.features = features
-        self.control_plane = ControlPlane()
+        self.control_plane = control_plane or ControlPlane()
         self.on_start: list[Callable[[Coordinator], object]] = [self.control_plane.follow]
         self.hosts: list[Machine] = []
         self._controllers = ["cordons"]
@@ -117,6 +125,18 @@ class Loopback:
         self.operator = Identity(key, leaf + end, ca.lstrip())
         self.config = directory / "kfctl.json"
         credentials.save(self.config, credentials.admitted(self.fleet_address, self.operator))
+
+    async def __aenter__(self) -> Self:
+        async with contextlib.AsyncExitStack() as cleanup:
+            cleanup.callback(self.release_ports)
+            cleanup.enter_context(self.control_plane.answering())
+            await self.start()
+            cleanup.push_async_callback(self.stop)
+            self._cleanup = cleanup.pop_all()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._cleanup.aclose()
 
     async def start(self) -> None:
         self.coordinator = Coordinator(
@@ -185,16 +205,4 @@ class Loopback:
         return self.hosts[-1]
 
 
-@contextlib.asynccontextmanager
-async def serving(
-    directory: Path, limits: Limits | None = None, features: Sequence[Feature] = FEATURES
-) -> AsyncIterator[Loopback]:
-    """Run a coordinator that has no cluster. records.py stores one."""
-    loopback = Loopback(directory, limits, features)
-    with loopback.control_plane.answering():
-        await loopback.start()
-        try:
-            yield loopback
-        finally:
-            await loopback.stop()
-            loopback.release_ports()
+serving = Loopback

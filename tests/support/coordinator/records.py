@@ -11,10 +11,15 @@ from tests.support.coordinator.loopback import Loopback, Machine
 CLUSTER = ClusterRecord(Cluster("v1.36.2", endpoint="192.0.2.1:6443"), "cp-1", bootstrapped=True)
 
 
-async def node(loopback: Loopback, name: str = "w-1") -> Machine:
-    """Return a worker that has already joined the cluster."""
+def store_cluster(loopback: Loopback) -> None:
+    """Store CLUSTER and its keys. It has no hosts."""
     loopback.coordinator.records.put_cluster(CLUSTER)
     loopback.coordinator.pki.ensure_cluster_keys("ECDSA-P256")
+
+
+async def node(loopback: Loopback, name: str = "w-1") -> Machine:
+    """Return a worker that has already joined the cluster."""
+    store_cluster(loopback)
     host = loopback.host(name)
     id = (await host.enrol(await loopback.token("worker"))).operation_id
     loopback.server.runner.abort(id)

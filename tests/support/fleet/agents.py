@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import time
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NoReturn
@@ -44,6 +44,8 @@ from kubefort_agent.system.facts import HostFacts
 
 if TYPE_CHECKING:
     from kubefort.v1.fleet_pb2_grpc import FleetServiceAsyncStub
+
+    from tests.support.coordinator.loopback import Loopback
 
 RESTART_S = 0.05
 _TABLES: dict[str, RouteTable] = {}
@@ -213,6 +215,18 @@ class SimulatedFleet:
         self.most = max(self.most, len(self._now))
         yield
         self._now.discard(host.name)
+
+    @contextlib.asynccontextmanager
+    async def connected(self, loopback: Loopback) -> AsyncIterator[None]:
+        """Run in this process until the block ends, which begins once every host has reported as healthy."""
+        sessions = [loopback.coordinator.sessions.session(host.name) for host in self.hosts]
+        running = asyncio.create_task(self.run())
+        try:
+            await loopback.until(lambda: all(session.status and session.status.healthy for session in sessions))
+            yield
+        finally:
+            running.cancel()
+            await asyncio.wait({running})
 
     async def run(self) -> None:
         """Run until cancelled, without reading, watching or syncing anything on this machine."""

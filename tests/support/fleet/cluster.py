@@ -1,38 +1,45 @@
-"""Fill a coordinator with any number of joined hosts. etcd and the API server are fakes."""
+"""Fill a coordinator with any number of joined hosts. etcd and Kubernetes are the simulator's."""
 
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 from kubefort.model.hosts.spec import EtcdMembership
 from kubefort.model.hosts.status import Facts
 from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
-from kubefort_coordinator.core.clients.etcd.client import EtcdClusterMember
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 
 from tests.explore.bundles import bundle
-from tests.support.coordinator.fakes import FakeKubernetes, Fakes, workload
+from tests.explore.objects import deployment
+from tests.support.coordinator.control_plane import ControlPlane
 
 OLD, NEW = "v1.35.6", "v1.36.2"
 PLANES = 3
 HOST_SUBNET, POD_SUBNET = "10.0.0.0/16", "10.128.0.0/9"
+_READY = {
+    "deployments": ("replicas", "updatedReplicas", "readyReplicas", "availableReplicas"),
+    "daemonsets": ("desiredNumberScheduled", "updatedNumberScheduled", "numberReady", "numberAvailable"),
+}
 
 
-class QuickKubernetes(FakeKubernetes):
-    """A fake API server that does not render specs, so that it adds little to the coordinator's measured load."""
+class FleetControlPlane(ControlPlane):
+    """A cluster whose add-ons are always ready and have no pods, so that it adds little to the measured load."""
 
-    async def _node(self, name: str) -> dict[str, Any]:
-        node = self.nodes.setdefault(name, {"metadata": {"name": name}, "spec": {}})
-        host = self.coordinators[-1].records.require_host(name)
-        moved = host.node_upgrade is not None and host.node_upgrade.step == "node"
-        version = host.node_upgrade.version if moved and host.node_upgrade else host.version or OLD
-        node["status"] = {
-            "nodeInfo": {"kubeletVersion": version},
-            "conditions": [{"type": "Ready", "status": "True"}],
-        }
-        return node
+    def __init__(self) -> None:
+        super().__init__()
+        self.api.add(deployment("coredns", namespace="kube-system"))
+        self.api.add({**deployment("kube-proxy", namespace="kube-system"), "kind": "DaemonSet"})
+
+    def run_controllers(self) -> None:
+        for resource, counts in _READY.items():
+            for workload in self.api.all(resource):
+                status = dict.fromkeys(counts, workload["spec"].get("replicas", 2))
+                status["observedGeneration"] = workload["metadata"]["generation"]
+                self.api.put(resource, {**workload, "status": status})
+        for pod in self.api.all("pods"):  # those of connectivity checks
+            self.api._pod(pod)
 
 
 def names(hosts: int) -> tuple[str, ...]:
@@ -45,33 +52,27 @@ def address_of(index: int) -> str:
     return f"10.0.{(index + 1) >> 8}.{(index + 1) & 255}"
 
 
-def fakes() -> Fakes:
-    made = Fakes()
-    made.kubernetes = QuickKubernetes()
-    dns = made.kubernetes.addons["coredns"] = workload(2)
-    dns["spec"]["template"] = {"metadata": {"labels": {}}, "spec": {}}  # so that its placement is checked on all nodes
-    for id in range(1, PLANES + 1):
-        urls = (f"https://10.0.0.{id}:2380",), (f"https://10.0.0.{id}:2379",)
-        made.etcd.members_[id] = EtcdClusterMember(id, f"cp-{id}", *urls, False)
-    return made
-
-
 def populate(coordinator: Coordinator, directory: Path, hosts: int) -> dict[str, Identity]:
-    """Store the cluster and its hosts, and return each agent's credentials by host name."""
+    """Store two bundles, a cluster and this many hosts. Return each agent's credentials by host name."""
     for version in (OLD, NEW):
         coordinator.bundles.add(bundle(directory / version, version))
-    identities, records = {}, coordinator.records
     cluster = Cluster(OLD, endpoint="192.0.2.1:6443", pod_network="routed", pod_subnets=(POD_SUBNET,))
-    first = (("cp-1", "https://10.0.0.1:2380"),)
+    return store_joined(coordinator, cluster, {name: address_of(index) for index, name in enumerate(names(hosts))})
+
+
+def store_joined(coordinator: Coordinator, cluster: Cluster, addresses: Mapping[str, str]) -> dict[str, Identity]:
+    """Store a bootstrapped cluster, whose control-plane hosts are cp-1, cp-2, ... Return the agents' credentials."""
+    identities, records = {}, coordinator.records
+    first = (("cp-1", f"https://{addresses['cp-1']}:2380"),)
     coordinator.pki.ensure_cluster_keys(cluster.key_algorithm)
     with coordinator.publisher.transaction():
         records.put_cluster(ClusterRecord(cluster, "cp-1", bootstrapped=True))
-        for index, name in enumerate(names(hosts)):
-            key, address = identity.new_key(), address_of(index)
+        for index, (name, address) in enumerate(addresses.items()):
+            key = identity.new_key()
             request = identity.new_csr(key, name)
             certificate = coordinator.pki.fleet_ca.sign(request, name, (identity.AGENTS,))
             identities[name] = Identity(key, certificate, coordinator.pki.fleet_ca.certificate)
-            plane = index < PLANES
+            plane = name.startswith("cp-")
             records.put_host(
                 HostRecord(
                     name,

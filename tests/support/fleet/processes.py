@@ -38,20 +38,20 @@ async def _serve(work: Coroutine[Any, Any, None], answer: Callable[[str], object
 
 
 async def coordinator(directory: Path) -> None:
-    """Run the coordinator's real main loop, with fakes for the Kubernetes API and for the cluster's own etcd."""
+    """Run the coordinator's real main loop, with the simulator's Kubernetes API and the cluster's etcd."""
     import kubefort_coordinator.main  # noqa: F401 - loads what the real process loads, and configures gRPC
     from kubefort_coordinator.core.context import Coordinator
     from kubefort_coordinator.core.state.store import Store
     from kubefort_coordinator.features.registry import with_features
     from kubefort_coordinator.features.replication.leadership import LeaderElection
 
-    from tests.support.fleet.cluster import fakes
+    from tests.support.fleet.cluster import FleetControlPlane
 
-    clients, profile = fakes(), cProfile.Profile(time.thread_time)
+    control_plane, profile = FleetControlPlane(), cProfile.Profile(time.thread_time)
 
     def make(store: Store | None) -> Coordinator:
         made = with_features(Coordinator(directory / "state", store))
-        clients.install(made)
+        control_plane.follow(made)
         return made
 
     election = LeaderElection(directory / "state", "0.0.0.0", make, directory / "coordinators.json")
@@ -70,7 +70,8 @@ async def coordinator(directory: Path) -> None:
         ready = sum(bool(each.connections and each.status and each.status.healthy) for each in sessions)
         return {"ready": ready, "store": serving.store_kind}
 
-    await _serve(election.run(), answer)
+    with control_plane.answering():
+        await _serve(election.run(), answer)
 
 
 async def hosts(directory: Path, roots: Path, first: int, end: int) -> None:

@@ -9,7 +9,6 @@ import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
 from kubefort.model.reports.fleet import HostQuery
-from kubefort.system import files
 from kubefort_agent.agent import Agent
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.watchers import conditions
@@ -17,25 +16,19 @@ from kubefort_agent.core.watchers.watcher import HostWatcher
 from kubefort_agent.features.registry import WATCHERS
 
 from tests.support.agent.reconciler import file, only
-from tests.support.coordinator.agent import no_checks
-from tests.support.coordinator.records import CLUSTER
-from tests.support.coordinator.world import World
+from tests.support.coordinator.agent import install, no_checks
+from tests.support.coordinator.loopback import Loopback
 from tests.support.kfctl.fixes import findings
 
 
 @pytest.fixture
-async def idle_agent(world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
+async def idle_agent(loopback: Loopback, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
     """An agent that manages one file and probes one component, and is not running yet."""
     monkeypatch.setattr(conditions, "WAIT_S", 600.0)  # a pass must not wait for a watcher that keeps failing
     monkeypatch.setattr("kubefort_agent.core.reconcile.reconciler.TICK", 0.1)
     monkeypatch.setattr("kubefort_agent.core.link.stream.ACCEPT_S", 0.0)
-    world.coordinator.records.put_cluster(CLUSTER)
-    host = world.host("w-1")
-    await host.enrol(await world.token("worker"))
-    assert host.identity is not None
-    host.identity.save(tmp_path / "var/lib/kubefort/identity")
-    files.write(tmp_path / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
-    world.coordinator.publisher.update_host("w-1", stage="prepared")
+    await install(loopback, tmp_path, "w-1", "worker")
+    loopback.coordinator.publisher.update_host("w-1", stage="prepared")
     probes = (Probe("some-component", "http://127.0.0.1:1/"),)
     return Agent(dataclasses.replace(only(lambda *_: (file("ours"),)), probes=lambda _: probes), no_checks, tmp_path)
 
@@ -46,7 +39,7 @@ def test_names_are_unique() -> None:
 
 @pytest.mark.parametrize("kind", WATCHERS, ids=lambda kind: kind.name)
 async def test_drift_is_repaired_and_doctor_names_the_watcher(
-    world: World, idle_agent: Agent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[HostWatcher]
+    loopback: Loopback, idle_agent: Agent, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: type[HostWatcher]
 ) -> None:
     watcher, ours, released = idle_agent.watchers[kind], tmp_path / "etc/ours", threading.Event()
 
@@ -60,7 +53,7 @@ async def test_drift_is_repaired_and_doctor_names_the_watcher(
         pass
 
     def is_reported() -> bool:
-        status = world.coordinator.sessions.session("w-1").status
+        status = loopback.coordinator.sessions.session("w-1").status
         return status is not None and any(each.parameter == kind.name for each in status.warnings)
 
     monkeypatch.setattr("kubefort.system.supervisor.FIRST_RETRY_S", 0.001)
@@ -70,15 +63,15 @@ async def test_drift_is_repaired_and_doctor_names_the_watcher(
         for fault in (raises, hangs):
             released.clear()
             monkeypatch.setattr(watcher, "check", fault)
-            await world.until(lambda: is_reported() and ours.exists())
+            await loopback.until(lambda: is_reported() and ours.exists())
             ours.unlink()
-            await world.until(ours.exists)
-            async with Client(credentials.admitted(world.fleet_address, world.operator)) as client:
+            await loopback.until(ours.exists)
+            async with Client(credentials.admitted(loopback.fleet_address, loopback.operator)) as client:
                 found = findings(await client.checked_overview(HostQuery(), thorough=True))
             assert [each.hosts for each in found if f"watcher {kind.name} " in str(each)] == [("w-1",)]
             monkeypatch.setattr(watcher, "check", works)
             released.set()
-            await world.until(lambda: not is_reported())
+            await loopback.until(lambda: not is_reported())
         assert not running.done()
     finally:
         released.set()

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -16,17 +17,21 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import files
 from kubefort.system.retry import within
 from kubefort.v1 import control_pb2, fleet_pb2
+from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_agent.core import runmodes
 from kubefort_agent.system.log_lines import Lines
 from kubefort_coordinator.core.checks.host_health import not_converged
 
-from tests.support.coordinator.records import CLUSTER
-from tests.support.coordinator.world import LONG, World
+from tests.explore.simulation import ADDRESS
+from tests.support.coordinator.loopback import LONG, Loopback
+from tests.support.coordinator.records import node
 
 
 @contextlib.asynccontextmanager
-async def log(world: World, component: str, host: str = "cp-1", **query: Any) -> AsyncIterator[AsyncIterator[Lines]]:
-    async with world.control() as stub:
+async def log(
+    loopback: Loopback, component: str, host: str = "cp-1", **query: Any
+) -> AsyncIterator[AsyncIterator[Lines]]:
+    async with loopback.control() as stub:
         asked = document.encode(LogQuery(component, **query))
         call = stub.ReadLog(control_pb2.ReadLogRequest(host=host, query=asked), timeout=LONG)
         yield (document.decode(answer.lines, Lines, "lines") async for answer in call)
@@ -41,19 +46,19 @@ def cri(second: int, text: str) -> str:
     return f"2026-01-31T12:00:{second:02}.000000001Z stderr F {text}\n"
 
 
-async def test_logs_are_read_from_disk_and_followed_across_restarts(world: World, agent: Path) -> None:
+async def test_logs_are_read_from_disk_and_followed_across_restarts(loopback: Loopback, agent: Path) -> None:
     file = pod_log(agent, "etcd")
     files.write(file, cri(1, "one") + cri(2, "two"))
-    async with log(world, "etcd", tail=1, follow=True) as chunks:
+    async with log(loopback, "etcd", tail=1, follow=True) as chunks:
         assert [line.text for line in await anext(chunks)] == ["two"]
         with file.open("a") as more:
             more.write(cri(3, "three"))
         assert [line.text for line in await anext(chunks)] == ["three"]
         files.write(pod_log(agent, "etcd", 1), cri(4, "restarted"))
         assert [line.text for line in await anext(chunks)] == ["restarted"]
-    async with log(world, "etcd") as chunks:
+    async with log(loopback, "etcd") as chunks:
         assert [line.text async for chunk in chunks for line in chunk] == ["one", "two", "three", "restarted"]
-    async with log(world, "etcd", previous=True) as chunks:
+    async with log(loopback, "etcd", previous=True) as chunks:
         assert [line.text async for chunk in chunks for line in chunk] == ["one", "two", "three"]
 
 
@@ -74,11 +79,11 @@ class Endless:
 
 
 async def test_stalled_reader_blocks_only_its_own_log(
-    world: World, agent: Path, monkeypatch: pytest.MonkeyPatch
+    loopback: Loopback, agent: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    endless, coordinator = Endless(), world.coordinator
+    endless, coordinator = Endless(), loopback.coordinator
     monkeypatch.setattr(runmodes, "log", endless.log)
-    async with log(world, "etcd", follow=True) as chunks:
+    async with log(loopback, "etcd", follow=True) as chunks:
         assert len((await anext(chunks))[0].text) == 65_000
         before = -1
         while endless.sent != before:  # with no reader, the buffers eventually fill up
@@ -86,7 +91,7 @@ async def test_stalled_reader_blocks_only_its_own_log(
             assert before < 4000  # gRPC's windows grow with a busy machine's delays; 408 were seen
             for number in range(5):
                 coordinator.publisher.update_host("cp-1", labels={"round": f"{before}-{number}"})
-                await world.until(lambda: not_converged(coordinator, "cp-1") is None)
+                await loopback.until(lambda: not_converged(coordinator, "cp-1") is None)
         assert not endless.closed.is_set()
         for _ in range(before + 100):
             await anext(chunks)
@@ -95,7 +100,9 @@ async def test_stalled_reader_blocks_only_its_own_log(
     assert coordinator.questions.logs._requests == {}
 
 
-async def test_reader_disconnect_closes_an_idle_log(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reader_disconnect_closes_an_idle_log(
+    loopback: Loopback, agent: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     begun, closed = asyncio.Event(), asyncio.Event()
 
     async def silent(spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
@@ -107,20 +114,22 @@ async def test_reader_disconnect_closes_an_idle_log(world: World, agent: Path, m
             closed.set()
 
     monkeypatch.setattr(runmodes, "log", silent)
-    async with log(world, "kubelet", follow=True) as chunks:
+    async with log(loopback, "kubelet", follow=True) as chunks:
         reading = asyncio.ensure_future(anext(chunks))
         await within(LONG, begun.wait())
     await asyncio.wait({reading})
     await within(LONG, closed.wait())
 
 
-async def test_agent_error_is_passed_to_the_reader(world: World, agent: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_agent_error_is_passed_to_the_reader(
+    loopback: Loopback, agent: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def broken(spec: NodeSpec, query: LogQuery, root: Path) -> AsyncIterator[Lines]:
         yield (LogLine(1.0, "a line"),)
         raise KubefortError("Docker refused", "check Docker")
 
     monkeypatch.setattr(runmodes, "log", broken)
-    async with log(world, "etcd") as chunks:
+    async with log(loopback, "etcd") as chunks:
         assert await anext(chunks) == (LogLine(1.0, "a line"),)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await anext(chunks)
@@ -129,59 +138,52 @@ async def test_agent_error_is_passed_to_the_reader(world: World, agent: Path, mo
     assert "Docker" not in hint, "a host does not choose the command to run"
 
 
-async def test_agent_disconnect_during_log_is_reported(world: World) -> None:
-    world.coordinator.records.put_cluster(CLUSTER)
-    host = world.host("cp-1")
-    await host.enrol(await world.token("control-plane"))
-    host.start()
-    await world.until(lambda: not_converged(world.coordinator, "cp-1") is None)
-    line = document.encode((LogLine(1.0, "a line"),))
-
-    async def half() -> None:
-        await world.until(lambda: bool(world.coordinator.questions.logs._requests))
-        (id,) = world.coordinator.questions.logs._requests
-        async with host.stub() as stub:
-            call = stub.SendLog()
-            await call.write(fleet_pb2.SendLogRequest(id=id))
-            await call.write(fleet_pb2.SendLogRequest(lines=line))
-            await asked.wait()
-
-    asked = asyncio.Event()
-    leaving = asyncio.create_task(half())
-    async with log(world, "etcd") as chunks:
-        assert await anext(chunks) == (LogLine(1.0, "a line"),)
-        asked.set()
-        with pytest.raises(grpc.aio.AioRpcError, match="cp-1 disconnected"):
-            await anext(chunks)
-    await leaving
+async def test_agent_disconnect_during_log_is_reported(loopback):
+    host = await node(loopback)
+    lines = (LogLine(1.0, "a line"),)
+    async with host.stub() as fleet:
+        stream = fleet.Connect()
+        await stream.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))
+        await stream.read()
+        async with log(loopback, "kubelet", host.name) as chunks:
+            while not (order := await stream.read()).HasField("log"):
+                pass
+            async with host.stub() as stub:
+                upload = stub.SendLog()
+                await upload.write(fleet_pb2.SendLogRequest(id=order.log.id))
+                await upload.write(fleet_pb2.SendLogRequest(lines=document.encode(lines)))
+                assert await anext(chunks) == lines
+            with pytest.raises(grpc.aio.AioRpcError, match=f"{host.name} disconnected"):
+                await anext(chunks)
 
 
-@pytest.mark.parametrize(
-    ("component", "host", "words"),
-    [
-        ("etcd", "cp-9", "there is no host cp-9"),
-        ("coredns", "cp-1", "cp-1 does not run coredns"),
-        ("kubelet", "cp-1", "cp-1 is not connected"),
-    ],
-)
-async def test_invalid_log_request_is_refused_immediately(world: World, component: str, host: str, words: str) -> None:
-    world.coordinator.records.put_cluster(CLUSTER)
-    await world.host("cp-1").enrol(await world.token("control-plane"))
-    async with log(world, component, host) as chunks:
-        with pytest.raises(grpc.aio.AioRpcError, match=words):
-            await anext(chunks)
+def test_invalid_log_request_is_refused_immediately(cluster):
+    cluster.stop_agent("cp1")
+    began = cluster.now
+    for component, host, words in (
+        ("etcd", "cp9", "there is no host cp9"),
+        ("coredns", "cp1", "cp1 does not run coredns"),
+        ("kubelet", "cp1", "cp1 is not connected"),
+    ):
+        with pytest.raises(KubefortError, match=words):
+            cluster.call("ReadLog", host=host, query=LogQuery(component))
+    assert cluster.now == began
 
 
-async def test_host_cannot_answer_log_request_for_another_host(world: World) -> None:
-    coordinator = world.coordinator
-    coordinator.records.put_cluster(CLUSTER)
-    for name, role in (("cp-1", "control-plane"), ("w-1", "worker")):
-        await world.host(name).enrol(await world.token(role))
-    reading = asyncio.ensure_future(anext(coordinator.questions.logs.read("cp-1", LogQuery("etcd"))))
-    await world.until(lambda: bool(coordinator.questions.logs._requests))
-    async with world.hosts[1].stub() as stub:
-        call = stub.SendLog(iter([fleet_pb2.SendLogRequest(id=next(iter(coordinator.questions.logs._requests)))]))
+def test_host_cannot_answer_log_request_for_another_host(cluster):
+    lines = (LogLine(1.0, "a line"),)
+
+    async def upload(id):
+        yield fleet_pb2.SendLogRequest(id=id)
+        yield fleet_pb2.SendLogRequest(lines=document.encode(lines))
+        yield fleet_pb2.SendLogRequest(done=True)
+
+    async def answer_after_w1(agent, stub, order):
+        other = FleetServiceStub(cluster.simulation.channel(cluster.host("w1").certificate, [ADDRESS]))
         with pytest.raises(grpc.aio.AioRpcError, match="no longer pending"):
-            await call
-    reading.cancel()
-    await asyncio.wait({reading})
+            await other.SendLog(upload(order.id))
+        await stub.SendLog(upload(order.id))
+
+    cluster.host("cp1").answers["log"] = answer_after_w1
+    (chunk,) = cluster.call("ReadLog", host="cp1", query=LogQuery("etcd"))
+    assert document.decode(chunk.lines, Lines, "lines") == lines

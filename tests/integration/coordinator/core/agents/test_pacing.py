@@ -17,7 +17,7 @@ from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.api.transport.listener import FairListener
 from kubefort_coordinator.features.restore import etcd as restore
 
-from tests.support.coordinator.world import LONG, World
+from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.fleet import cluster
 from tests.support.fleet.agents import SimulatedFleet
 from tests.support.hostile.http2 import connect, framed, tls
@@ -25,24 +25,18 @@ from tests.support.hostile.http2 import connect, framed, tls
 WORKER, PLANE = "w-0001", "cp-1"
 
 
-class Large(World):
+class Large(Loopback):
     identities: dict[str, Identity]
 
 
 @pytest.fixture
-async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Large]:
+async def loopback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Large]:
     """A coordinator that paces its one worker as one of 5,000."""
     large = pacing.pace_for(5000)
     monkeypatch.setattr(pacing, "pace_for", lambda workers: large if workers else pacing.AgentPace())
-    world = Large(tmp_path)
-    world.patch = cluster.fakes().install
-    await world.start()
-    world.identities = cluster.populate(world.coordinator, tmp_path / "bundles", 4)
-    try:
-        async with asyncio.timeout(LONG):
-            yield world
-    finally:
-        await world.close()
+    async with Large(tmp_path) as loopback, asyncio.timeout(LONG):
+        loopback.identities = cluster.populate(loopback.coordinator, tmp_path / "bundles", 4)
+        yield loopback
 
 
 @pytest.mark.parametrize("workers", [251, 500, 5000])
@@ -56,10 +50,10 @@ def test_messages_per_second_do_not_grow_with_the_fleet(workers: int) -> None:
 
 
 async def test_worker_reports_only_changes_and_on_request(
-    world: Large, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    loopback: Large, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(link, "STATUS_INTERVAL_S", 0.02)
-    coordinator, reports, pings = world.coordinator, list[str](), dict[str, float]()
+    coordinator, reports, pings = loopback.coordinator, list[str](), dict[str, float]()
     store, begin = coordinator.sessions.status, service.begin_pacing
 
     def count(host: str, status: Any) -> None:
@@ -77,11 +71,11 @@ async def test_worker_reports_only_changes_and_on_request(
 
     monkeypatch.setattr(coordinator.sessions, "status", count)
     monkeypatch.setattr(service, "begin_pacing", note)
-    chosen = {name: world.identities[name] for name in (PLANE, WORKER)}
-    fleet = SimulatedFleet(tmp_path / "hosts", world.fleet_address, chosen, cluster.OLD)
+    chosen = {name: loopback.identities[name] for name in (PLANE, WORKER)}
+    fleet = SimulatedFleet(tmp_path / "hosts", loopback.fleet_address, chosen, cluster.OLD)
     agents, session = asyncio.create_task(fleet.run()), coordinator.sessions.session(WORKER)
     try:
-        await world.until(lambda: bool(session.connections and session.status and session.status.healthy))
+        await loopback.until(lambda: bool(session.connections and session.status and session.status.healthy))
         await quiet()
         assert pings == {PLANE: 10, WORKER: 60}
         reports.clear()
@@ -93,7 +87,7 @@ async def test_worker_reports_only_changes_and_on_request(
         monkeypatch.setattr(sessions, "DEFAULT_PING_S", 0.0)
         seen = session.last_seen
         fleet.hosts[1].reconciler.report.event("Test", "an event")
-        await world.until(lambda: session.last_seen > seen)
+        await loopback.until(lambda: session.last_seen > seen)
         assert session.status is not None
         assert session.status.facts.time == pytest.approx(session.last_seen, abs=1.0)
         assert reports.count(WORKER) == 1
@@ -103,13 +97,13 @@ async def test_worker_reports_only_changes_and_on_request(
 
 
 async def test_silent_agent_is_disconnected_but_one_that_sends_is_not(
-    world: Large, monkeypatch: pytest.MonkeyPatch
+    loopback: Large, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "silence_limit", lambda ping_s: 1.0)
     hello = framed(wire.ConnectRequest(hello=wire.Hello(protocol=1)).SerializeToString())
     async with (
-        connect("127.0.0.1", world.fleet_port, "127.0.0.2", tls(world.identities[PLANE])) as alive,
-        connect("127.0.0.1", world.fleet_port, "127.0.0.3", tls(world.identities[WORKER])) as frozen,
+        connect("127.0.0.1", loopback.fleet_port, "127.0.0.2", tls(loopback.identities[PLANE])) as alive,
+        connect("127.0.0.1", loopback.fleet_port, "127.0.0.3", tls(loopback.identities[WORKER])) as frozen,
     ):
         stream = alive.open("FleetService/Connect")
         await alive.send(stream, hello)
@@ -117,12 +111,12 @@ async def test_silent_agent_is_disconnected_but_one_that_sends_is_not(
         while not frozen.closed:
             await alive.send(stream, framed(b""))
             await asyncio.sleep(0.1)
-        await world.until(lambda: not world.coordinator.sessions.session(WORKER).connections)
-        assert world.coordinator.sessions.session(PLANE).connections == 1
+        await loopback.until(lambda: not loopback.coordinator.sessions.session(WORKER).connections)
+        assert loopback.coordinator.sessions.session(PLANE).connections == 1
 
 
-async def test_worker_is_not_offline_while_it_may_wait_to_reconnect(world: Large) -> None:
-    found = world.coordinator.sessions
+async def test_worker_is_not_offline_while_it_may_wait_to_reconnect(loopback: Large) -> None:
+    found = loopback.coordinator.sessions
     for name in (PLANE, WORKER):
         found.disconnected(name, found.connected(name))
         found.session(name).disconnected_at -= 30
@@ -133,20 +127,20 @@ async def test_worker_is_not_offline_while_it_may_wait_to_reconnect(world: Large
     assert found.is_overdue(WORKER)
 
 
-async def test_changes_of_workers_wake_the_waiters_together(world: Large) -> None:
-    changed = world.coordinator.changed
+async def test_changes_of_workers_wake_the_waiters_together(loopback: Large) -> None:
+    changed = loopback.coordinator.changed
     seen = changed.count
     for _ in range(100):
-        world.coordinator.sessions.connected(WORKER)
+        loopback.coordinator.sessions.connected(WORKER)
     await changed.wait(seen)
     assert changed.count == seen + 1
 
 
-async def test_pacing_follows_the_host_records(world: Large) -> None:
-    known, address = world.coordinator.pacing, world.coordinator.records.require_host(WORKER).address
+async def test_pacing_follows_the_host_records(loopback: Large) -> None:
+    known, address = loopback.coordinator.pacing, loopback.coordinator.records.require_host(WORKER).address
     assert known.is_worker_address(address)
-    assert not known.is_worker_address(world.coordinator.records.require_host(PLANE).address)
-    world.coordinator.records.delete_host(WORKER)
+    assert not known.is_worker_address(loopback.coordinator.records.require_host(PLANE).address)
+    loopback.coordinator.records.delete_host(WORKER)
     assert not known.is_worker_address(address)
     assert known.workers() == pacing.AgentPace()
 

@@ -16,39 +16,33 @@ from kubefort_agent.core.link.identity import RENEW_BELOW, lifetime_remaining
 from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.operations.reset import DeleteHost
 
-from tests.support.coordinator.agent import NOTHING, no_checks
-from tests.support.coordinator.records import CLUSTER
-from tests.support.coordinator.world import LONG, World
+from tests.support.coordinator.agent import NOTHING, install, no_checks
+from tests.support.coordinator.loopback import LONG, Loopback
 
 
-async def joined(world: World, root: Path) -> Agent:
+async def joined(loopback: Loopback, root: Path) -> Agent:
     """Return an agent that is enrolled as w-1 but not yet running."""
-    world.coordinator.records.put_cluster(CLUSTER)
-    host = world.host("w-1")
-    await host.enrol(await world.token("worker"))
-    assert host.identity is not None
-    host.identity.save(root / "var/lib/kubefort/identity")
-    files.write(root / "etc/kubefort/agent.yaml", f"coordinator: ['{world.fleet_address}']\n")
+    await install(loopback, root, "w-1", "worker")
     return Agent(NOTHING, no_checks, root)
 
 
-def replace_certificate(world: World, place: Path, lifetime: datetime.timedelta) -> None:
+def replace_certificate(loopback: Loopback, place: Path, lifetime: datetime.timedelta) -> None:
     """Write a new certificate for w-1's key, valid from five minutes ago until `lifetime` from now."""
-    who = world.hosts[0].identity
+    who = loopback.hosts[0].identity
     assert who is not None
     request = identity.new_csr(who.key, "")
-    files.write(place, world.coordinator.pki.fleet_ca.sign(request, "w-1", (identity.AGENTS,), lifetime=lifetime))
+    files.write(place, loopback.coordinator.pki.fleet_ca.sign(request, "w-1", (identity.AGENTS,), lifetime=lifetime))
 
 
-async def test_agent_of_reset_host_deletes_its_credentials_and_exits(world: World, tmp_path: Path) -> None:
+async def test_agent_of_reset_host_deletes_its_credentials_and_exits(loopback: Loopback, tmp_path: Path) -> None:
     root = tmp_path / "root"
     files.write(root / "usr/share/kubefort/agent.yaml", "# as installed\n")
-    agent, coordinator = await joined(world, root), world.coordinator
+    agent, coordinator = await joined(loopback, root), loopback.coordinator
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: not_converged(coordinator, "w-1") is None)
+    await loopback.until(lambda: not_converged(coordinator, "w-1") is None)
     assert (root / "var/lib/kubefort/spec.json").exists()
     coordinator.publisher.update_host("w-1", stage="absent")
-    await world.until(lambda: not_converged(coordinator, "w-1") is None)
+    await loopback.until(lambda: not_converged(coordinator, "w-1") is None)
     assert not running.done()
     await DeleteHost("w-1").run(coordinator)
     await asyncio.wait_for(running, LONG)
@@ -57,41 +51,45 @@ async def test_agent_of_reset_host_deletes_its_credentials_and_exits(world: Worl
     assert (root / "etc/kubefort/agent.yaml").read_text() == "# as installed\n"
 
 
-async def test_agent_renews_its_certificate_before_expiry(world: World, tmp_path: Path) -> None:
-    agent, coordinator = await joined(world, tmp_path), world.coordinator
+async def test_agent_renews_its_certificate_before_expiry(loopback: Loopback, tmp_path: Path) -> None:
+    agent, coordinator = await joined(loopback, tmp_path), loopback.coordinator
     certificate = tmp_path / "var/lib/kubefort/identity/tls.crt"
-    replace_certificate(world, certificate, datetime.timedelta(minutes=2))  # two of seven minutes remaining
+    replace_certificate(loopback, certificate, datetime.timedelta(minutes=2))  # two of seven minutes remaining
     assert 0 < lifetime_remaining(certificate) < RENEW_BELOW
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: lifetime_remaining(certificate) > 0.99)
-    await world.until(lambda: not_converged(coordinator, "w-1") is None and coordinator.sessions.connected_count == 1)
+    await loopback.until(lambda: lifetime_remaining(certificate) > 0.99)
+    await loopback.until(
+        lambda: not_converged(coordinator, "w-1") is None and coordinator.sessions.connected_count == 1
+    )
     assert coordinator.records.require_host("w-1").certificate_not_after > coordinator.clock() + 300 * 86400
     agent._stop.set()
     await asyncio.wait_for(running, LONG)
 
 
-async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_one(world: World, tmp_path: Path) -> None:
-    agent, coordinator = await joined(world, tmp_path), world.coordinator
-    host, place = world.hosts[0], tmp_path / "var/lib/kubefort/identity"
+async def test_agent_with_expired_certificate_shows_command_and_accepts_a_new_one(
+    loopback: Loopback, tmp_path: Path
+) -> None:
+    agent, coordinator = await joined(loopback, tmp_path), loopback.coordinator
+    host, place = loopback.hosts[0], tmp_path / "var/lib/kubefort/identity"
     assert host.identity is not None
-    replace_certificate(world, place / "tls.crt", datetime.timedelta(minutes=-1))
+    replace_certificate(loopback, place / "tls.crt", datetime.timedelta(minutes=-1))
     files.write(tmp_path / "var/lib/kubefort/spec.json", document.encode(coordinator.publisher.spec("w-1")))
     agent = Agent(NOTHING, no_checks, tmp_path)
     running = asyncio.create_task(agent.run())
     assert "expired" in agent._status_line()
     assert "`kfctl node readmit " in agent._status_line()
-    await host.enrol(await world.token("worker", host=host.name))
+    await host.enrol(await loopback.token("worker", host=host.name))
     host.identity.save(place)
-    await world.until(lambda: not_converged(coordinator, "w-1") is None)
+    await loopback.until(lambda: not_converged(coordinator, "w-1") is None)
     assert "expired" not in agent._status_line()
     agent._stop.set()
     await asyncio.wait_for(running, LONG)
 
 
-async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(world: World, tmp_path: Path) -> None:
-    agent, coordinator = await joined(world, tmp_path), world.coordinator
+async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(loopback: Loopback, tmp_path: Path) -> None:
+    agent, coordinator = await joined(loopback, tmp_path), loopback.coordinator
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: not_converged(coordinator, "w-1") is None)
+    await loopback.until(lambda: not_converged(coordinator, "w-1") is None)
     decide, was_refused = agent._link._refused, asyncio.Event()
 
     def refused() -> None:
@@ -108,39 +106,39 @@ async def test_refused_agent_keeps_its_credentials_unless_host_was_reset(world: 
     assert (tmp_path / "var/lib/kubefort/spec.json").exists()
 
 
-async def expired_on_coordinator_host(world: World, root: Path) -> Agent:
+async def expired_on_coordinator_host(loopback: Loopback, root: Path) -> Agent:
     """Return an agent whose certificate has expired, on a host that has a coordinator's keys."""
-    await joined(world, root)
-    replace_certificate(world, root / "var/lib/kubefort/identity/tls.crt", datetime.timedelta(days=-35))
-    world.coordinator.publisher.update_host("w-1", certificate_not_after=world.coordinator.clock() - 35 * 86400)
-    shutil.copytree(world.coordinator.directory / "pki", root / "var/lib/kubefort/coordinator/pki")
+    await joined(loopback, root)
+    replace_certificate(loopback, root / "var/lib/kubefort/identity/tls.crt", datetime.timedelta(days=-35))
+    loopback.coordinator.publisher.update_host("w-1", certificate_not_after=loopback.coordinator.clock() - 35 * 86400)
+    shutil.copytree(loopback.coordinator.directory / "pki", root / "var/lib/kubefort/coordinator/pki")
     return Agent(NOTHING, no_checks, root)
 
 
 @pytest.mark.parametrize("clock_ahead_days", [0, 700])
 async def test_agent_on_a_coordinator_host_replaces_its_expired_certificate(
-    world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock_ahead_days: int
+    loopback: Loopback, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, clock_ahead_days: int
 ) -> None:
     # A certificate that was signed while the clock was ahead lasts that much longer once the clock is right.
     lifetime = agent_identity.STOPGAP_LIFETIME + datetime.timedelta(days=clock_ahead_days)
     monkeypatch.setattr(agent_identity, "STOPGAP_LIFETIME", lifetime)
-    agent = await expired_on_coordinator_host(world, tmp_path / "root")
-    coordinator = world.coordinator
+    agent = await expired_on_coordinator_host(loopback, tmp_path / "root")
+    coordinator = loopback.coordinator
     running = asyncio.create_task(agent.run())
-    await world.until(lambda: coordinator.records.require_host("w-1").identity(coordinator.clock()) == "valid")
-    await world.until(lambda: lifetime_remaining(tmp_path / "root/var/lib/kubefort/identity/tls.crt") > 0.99)
+    await loopback.until(lambda: coordinator.records.require_host("w-1").identity(coordinator.clock()) == "valid")
+    await loopback.until(lambda: lifetime_remaining(tmp_path / "root/var/lib/kubefort/identity/tls.crt") > 0.99)
     agent._stop.set()
     await asyncio.wait_for(running, LONG)
 
 
-async def test_revoked_agent_stays_out_with_a_certificate_that_it_signed(world: World, tmp_path: Path) -> None:
-    agent = await expired_on_coordinator_host(world, tmp_path / "root")
-    world.coordinator.publisher.update_host("w-1", key_hashes=())
+async def test_revoked_agent_stays_out_with_a_certificate_that_it_signed(loopback: Loopback, tmp_path: Path) -> None:
+    agent = await expired_on_coordinator_host(loopback, tmp_path / "root")
+    loopback.coordinator.publisher.update_host("w-1", key_hashes=())
     refused = asyncio.Event()
     agent._link._refused = refused.set  # an expired certificate fails the handshake, so it is not even refused
     running = asyncio.create_task(agent.run())
     await asyncio.wait_for(refused.wait(), LONG)
     assert lifetime_remaining(tmp_path / "root/var/lib/kubefort/identity/tls.crt") > 0
-    assert world.coordinator.sessions.connected_count == 0
+    assert loopback.coordinator.sessions.connected_count == 0
     agent._stop.set()
     await asyncio.wait_for(running, LONG)

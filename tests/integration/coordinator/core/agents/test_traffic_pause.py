@@ -9,6 +9,7 @@ from kubefort.system.retry import within
 from kubefort_agent.system.network import loopback_delay
 from kubefort_coordinator.core.agents import traffic_pause
 
+from tests.explore.orders import no_answer
 from tests.support.coordinator.loopback import LONG, Loopback
 
 
@@ -31,7 +32,14 @@ async def test_agent_pauses_traffic_for_the_whole_leader_transfer(
     assert [await within(LONG, done.get()) for _ in range(3)] == ["hold 2379", "hand over", "let go"]
 
 
-async def test_pause_proceeds_without_unresponsive_host(loopback: Loopback) -> None:
-    async with loopback.coordinator.questions.holds.pause(["cp-1"]):
-        assert len(loopback.coordinator.questions.holds.pending("cp-1")) == 1
-    assert loopback.coordinator.questions.holds.pending("cp-1") == []
+def test_pause_proceeds_without_unresponsive_host(cluster):
+    holds, began = cluster.coordinator.questions.holds, cluster.now
+    cluster.host("cp1").answers["hold"] = no_answer
+
+    async def pause():
+        async with holds.pause(["cp1"]):
+            return holds.pending("cp1")
+
+    assert len(cluster.do(pause)) == 1
+    assert holds.pending("cp1") == []
+    assert traffic_pause.RESPONSE_TIMEOUT_S <= cluster.now - began < 1

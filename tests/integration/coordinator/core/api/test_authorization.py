@@ -10,8 +10,8 @@ import grpc
 import grpc.aio
 import pytest
 from kubefort.model import document
-from kubefort.model.hosts.status import Event
-from kubefort.model.settings.cluster import HostEntry
+from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.hosts.status import Event, NodeStatus
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.pki.identity import Identity
@@ -21,9 +21,10 @@ from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub, FleetServiceStub
 from kubefort_coordinator.core.pki.tokens import Tokens
 from kubefort_coordinator.core.state.records.documents import OperatorRecord, TokenRecord
 
-from tests.support.coordinator.operators import add_operator
-from tests.support.coordinator.running import Running, events
-from tests.support.coordinator.world import LONG, World
+from tests.explore.callers import Stream, events
+from tests.support.coordinator.loopback import LONG, Loopback
+from tests.support.coordinator.records import node
+from tests.support.fleet.cluster import populate
 
 AGENTS, OPERATOR = {"worker", "control plane"}, {"operator"}
 WRITERS = {*OPERATOR, "role operator"}
@@ -85,7 +86,7 @@ def table(joining: str, artifact: str) -> list[tuple[str, Any, set[str]]]:
         ("ControlService/SetOperatorRole", control_pb2.SetOperatorRoleRequest(name="other", role="?"), OPERATOR),
         ("ControlService/ReadAudit", control_pb2.ReadAuditRequest(), OPERATOR),
         ("ControlService/RevokeHost", control_pb2.RevokeHostRequest(name="spare"), WRITERS),
-        ("ControlService/PauseHost", control_pb2.PauseHostRequest(name="cp-1"), OPERATOR),
+        ("ControlService/PauseHost", control_pb2.PauseHostRequest(name="cp-2"), OPERATOR),
         ("ControlService/GetPower", control_pb2.GetPowerRequest(name="?"), OPERATOR),
         ("ControlService/ShutDownCluster", control_pb2.ShutDownClusterRequest(seconds=60, dry_run=True), OPERATOR),
         ("ControlService/IssueKubeconfig", control_pb2.IssueKubeconfigRequest(csr=request), OPERATOR),
@@ -108,9 +109,9 @@ def methods() -> set[str]:
     return {f"{service.name}/{method.name}" for service in services for method in service.methods}
 
 
-def callers(world: World) -> dict[str, Identity | None]:
+def callers(loopback: Loopback, agents: dict[str, Identity]) -> dict[str, Identity | None]:
     """Return a client certificate for each kind of caller. The invalid ones from the fleet CA were valid once."""
-    fleet, foreign = world.coordinator.pki.fleet_ca, CertificateAuthority.from_key(identity.new_key(), "foreign")
+    fleet, foreign = loopback.coordinator.pki.fleet_ca, CertificateAuthority.from_key(identity.new_key(), "foreign")
     ended = datetime.timedelta(minutes=-1)
 
     def signed(ca: Any, name: str, organization: str, **more: Any) -> Identity:
@@ -120,13 +121,13 @@ def callers(world: World) -> dict[str, Identity | None]:
 
     return {
         "anonymous": None,
-        "worker": world.hosts[1].identity,
-        "control plane": world.hosts[0].identity,
-        "role viewer": add_operator(world, "vera", "viewer"),
-        "role operator": add_operator(world, "otto", "operator"),
-        "operator": world.operator,
-        "revoked agent": signed(fleet, "w-1", identity.AGENTS),
-        "expired agent": signed(fleet, "w-1", identity.AGENTS, lifetime=ended),
+        "worker": agents["w-0001"],
+        "control plane": agents["cp-1"],
+        "role viewer": loopback.add_operator("vera", "viewer"),
+        "role operator": loopback.add_operator("otto", "operator"),
+        "operator": loopback.operator,
+        "revoked agent": signed(fleet, "w-0001", identity.AGENTS),
+        "expired agent": signed(fleet, "w-0001", identity.AGENTS, lifetime=ended),
         "revoked operator": signed(fleet, "admin", identity.OPERATORS),
         "expired operator": signed(fleet, "admin", identity.OPERATORS, lifetime=ended),
         "operator of another CA": signed(foreign, "admin", identity.OPERATORS),
@@ -157,13 +158,13 @@ async def is_allowed(stubs: dict[str, Any], method: str, request: Any, tries: in
     return True
 
 
-async def calls(world: World, who: Identity | None, rows: Iterable[tuple[str, Any, set[str]]]) -> list[bool]:
+async def calls(loopback: Loopback, who: Identity | None, rows: Iterable[tuple[str, Any, set[str]]]) -> list[bool]:
     """Return, for each row, whether the caller is allowed."""
-    ca = world.operator.ca
-    world.coordinator.tokens = Tokens(world.coordinator.records)  # forget the wrong tokens of earlier callers
-    fleet = identity.channel(world.fleet_address, who) if who else None
-    async with identity.enrolment_channel(world.enrolment_address, ca) as open_to_all:
-        other = fleet or identity.enrolment_channel(world.fleet_address, ca)
+    ca = loopback.operator.ca
+    loopback.coordinator.tokens = Tokens(loopback.coordinator.records)  # forget the wrong tokens of earlier callers
+    fleet = identity.channel(loopback.fleet_address, who) if who else None
+    async with identity.enrolment_channel(loopback.enrolment_address, ca) as open_to_all:
+        other = fleet or identity.enrolment_channel(loopback.fleet_address, ca)
         stubs = {
             "EnrolmentService": EnrolmentServiceStub(open_to_all),
             "FleetService": FleetServiceStub(other),
@@ -173,49 +174,40 @@ async def calls(world: World, who: Identity | None, rows: Iterable[tuple[str, An
             return [await is_allowed(stubs, method, request) for method, request, _ in rows]
 
 
-async def test_every_rpc_allows_exactly_the_expected_callers(running: Running) -> None:
-    world = running.world
-    await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
-    joining = (await world.host("spare").enrol(await world.token("worker"))).operation_id
-    records = world.coordinator.records
+async def test_every_rpc_allows_exactly_the_expected_callers(loopback, tmp_path):
+    agents = populate(loopback.coordinator, tmp_path / "bundles", 4)
+    joining = (await loopback.host("spare").enrol(await loopback.token("worker"))).operation_id
+    records, sessions = loopback.coordinator.records, loopback.coordinator.sessions
+    sessions.connected("cp-2")  # PauseHost waits until the host has seen its spec
+    sessions.status("cp-2", NodeStatus(1000, True, records.require_host("cp-2").facts))
     records.put_operator(OperatorRecord("other", ()))
     records.put_token(TokenRecord("abcdef", "", "control-plane", 1, time.time() + 3600))
-    rows = table(joining, world.coordinator.publisher.artifacts()[0].sha256)
+    rows = table(joining, loopback.coordinator.publisher.artifacts()[0].sha256)
     assert {method for method, _, _ in rows} == methods()
-    who = callers(world)
+    who = callers(loopback, agents)
     assert set(who) == ALL_CALLERS
-    found = {name: await calls(world, caller, rows) for name, caller in who.items()}
+    found = {name: await calls(loopback, caller, rows) for name, caller in who.items()}
     for number, (method, request, expected) in enumerate(rows):
         assert {name for name in found if found[name][number]} == expected, f"{method} {request}"
 
 
-async def test_agent_can_act_only_for_its_own_host(running: Running) -> None:
-    await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
-    worker = running.world.hosts[1]
-    await worker.stop()
-    assert worker.identity is not None
-    request = identity.new_csr(worker.identity.key, "system:node:cp-1")
-    async with worker.stub() as stub:
-        answer = await stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="kubelet", csr=request))
-        assert Identity("", answer.certificate, "").common_name == "system:node:w-1"
-        renewed = await stub.RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=request))
-        assert Identity("", renewed.certificate, "").common_name == "w-1"
-        stream = stub.Connect()
-        await stream.write(fleet_pb2.ConnectRequest(hello=fleet_pb2.Hello(protocol=1, time=time.time())))
-        assert (await stream.read()).routes
-        assert b'"name":"w-1"' in (await stream.read()).spec
-        await stream.write(fleet_pb2.ConnectRequest(event=document.encode(Event(1.0, "cp-1", "Forged", "by w-1"))))
-        records = running.world.coordinator.records
-        await running.world.until(lambda: any(event.reason == "Forged" for _, event in records.events()))
-        stream.cancel()
-    assert [each.host for each in await events(running) if each.reason == "Forged"] == ["w-1"]
+def test_agent_can_act_only_for_its_own_host(cluster):
+    worker = cluster.host("w1")
+    cluster.stop_agent("w1")
+    csr = identity.new_csr(worker.key, "system:node:cp1")
+    signed = cluster.call("SignCertificate", worker, name="kubelet", csr=csr)
+    assert Identity("", signed.certificate, "").common_name == "system:node:w1"
+    assert Identity("", cluster.call("RenewIdentity", worker, csr=csr).certificate, "").common_name == "w1"
+    stream = Stream(cluster, worker)
+    assert stream.kinds == ["routes", "spec"]
+    assert document.decode(stream.received[1].spec, NodeSpec, "spec").node.name == "w1"
+    stream.send(event=Event(1.0, "cp1", "Forged", "by w1"))
+    assert [event.host for event in events(cluster, "Forged")] == ["w1"]
 
 
-async def test_a_refused_agent_gets_the_reason_even_if_its_hello_is_late(running: Running) -> None:
-    await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
-    world, worker = running.world, running.world.hosts[1]
-    await worker.stop()
-    world.coordinator.publisher.update_host("w-1", key_hashes=())
+async def test_a_refused_agent_gets_the_reason_even_if_its_hello_is_late(loopback):
+    worker = await node(loopback)
+    loopback.coordinator.publisher.update_host(worker.name, key_hashes=())
     async with worker.stub() as stub:
         late, silent = stub.Connect(timeout=LONG), stub.Connect(timeout=LONG)
         await late.wait_for_connection()

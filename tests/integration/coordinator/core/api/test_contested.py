@@ -2,160 +2,168 @@
 
 import contextlib
 import time
-from collections.abc import AsyncIterator
-from typing import Any
 
-import grpc
+import grpc.aio
 import pytest
 from kubefort.diagnosis.cluster import diagnose
-from kubefort.model import document
+from kubefort.errors import InvalidInput
 from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import RestartArguments
-from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki import identity
-from kubefort.pki.identity import Identity
-from kubefort.v1 import control_pb2
 from kubefort.v1 import fleet_pb2 as wire
+from kubefort_coordinator.core.agents.pacing import silence_limit
 from kubefort_coordinator.core.api import contested
 from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.state.records.documents import FleetCARecord
 
-from tests.support.coordinator.operators import status_of
-from tests.support.coordinator.records import node, seen
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.world import LONG, Host, World
+from tests.explore.callers import Stream, copy_of, enrol, overview, start_agent, token
+from tests.support.coordinator.loopback import LONG
+from tests.support.coordinator.records import node
+
+DEAD_S = silence_limit(0.0) + contested.MARGIN_S
+"""A connection that is still open after this long is alive."""
 
 
-def copy_of(host: Host) -> Host:
-    host.world.hosts.append(copy := Host(host.world, host.name, identity=host.identity))
-    return copy
+def is_contested(served, name="w1"):
+    return bool(served.coordinator.records.require_host(name).contested)
 
 
-def is_contested(world: World) -> bool:
-    return bool(world.coordinator.records.require_host("w-1").contested)
+def renew(cluster, host):
+    """Return a new key and its certificate."""
+    key = identity.new_key()
+    return key, cluster.call("RenewIdentity", host, csr=identity.new_csr(key, "")).certificate
+
+
+def begin_rotation(cluster):
+    keys = frozenset(cluster.coordinator.records.require_host("w1").key_hashes)
+    cluster.coordinator.records.put_fleet_ca(FleetCARecord(old_keys=keys))
+
+
+def test_second_agent_is_an_error_until_the_host_is_revoked(cluster):
+    host = cluster.host("w1")
+    start_agent(cluster, copy_of(cluster, host))
+    assert is_contested(cluster)
+    cluster.start("restart", RestartArguments("kubelet", hosts=("w1",)))
+    cluster.wait(30)
+    restart = cluster.operation("restart")
+    assert restart.status == "running", "the restart ended on the word of the thief"
+    assert any("kfctl node revoke w1" in phase.waiting_for for phase in restart.phases)
+
+    cluster.crash_coordinator()
+    (finding,) = (finding for finding in diagnose(overview(cluster)) if finding.host == "w1")
+    assert (finding.reason, finding.severity) == ("IdentityContested", "error")
+    assert (finding.fixes[0].arguments, finding.fixes[0].destructive) == (("kfctl", "node", "revoke", "w1"), True)
+
+    cluster.call("RevokeHost", name="w1")
+    enrol(cluster, host, token(cluster, host="w1"))
+    cluster.wait(2 * DEAD_S)
+    assert cluster.coordinator.sessions.session("w1").status is not None
+    assert not is_contested(cluster)  # although the thief still tries
+
+
+def test_silent_thief_is_noticed(cluster):
+    cluster.exact = True
+    cluster.stop_agent("w1")
+    Stream(cluster, cluster.host("w1"))
+    cluster.start_agent("w1")
+    cluster.wait(DEAD_S - 1)
+    assert not is_contested(cluster)
+    cluster.wait(2)
+    assert is_contested(cluster)
 
 
 @contextlib.asynccontextmanager
-async def silent(host: Host, streams: int = 1) -> AsyncIterator[Any]:
-    """Open streams that answer nothing, like those of a host that has lost power. Yield the last one."""
+async def silent(host, streams=1):
+    """Open streams on one connection that answer nothing. Yield the first message of the last one."""
     async with host.stub() as stub:
         calls = [stub.Connect(timeout=LONG) for _ in range(streams)]
         for call in calls:
             await call.write(wire.ConnectRequest(hello=wire.Hello(protocol=1, time=time.time())))
-            await call.read()
-        yield calls[-1]
+            first = await call.read()
+        yield first
 
 
-async def renew(host: Host) -> Identity:
-    assert host.identity is not None
-    key = identity.new_key()
-    async with host.stub() as stub:
-        answer = await stub.RenewIdentity(wire.RenewIdentityRequest(csr=identity.new_csr(key, "")), timeout=LONG)
-    return Identity(key, answer.certificate, host.identity.ca)
+async def test_thief_who_fills_the_hosts_quota_of_streams_is_noticed(loopback):
+    host = await node(loopback)
+    async with silent(host, contested.MAX_STREAMS):
+        assert not is_contested(loopback, host.name)
+        async with silent(host) as first:
+            assert first.routes, "the newcomer may be the real agent, so it is served"
+            assert is_contested(loopback, host.name)
 
 
-def begin_rotation(world: World) -> None:
-    keys = frozenset(world.coordinator.records.require_host("w-1").key_hashes)
-    world.coordinator.records.put_fleet_ca(FleetCARecord(old_keys=keys))
-
-
-async def test_second_agent_is_an_error_until_the_host_is_revoked(running: Running) -> None:
-    world = running.world
-    await running.bootstrap((HostEntry("cp-1", "control-plane"), HostEntry("w-1", "worker")))
-    host = world.host_named("w-1")
-    host.reports = False
-    copy_of(host).start()
-    await world.until(lambda: is_contested(world))
-    restart = await running.start("restart", RestartArguments("kubelet", hosts=("w-1",)))
-    async with world.control() as stub:
-        async for answer in stub.WatchOperation(control_pb2.WatchOperationRequest(id=restart.id), timeout=LONG):
-            if b"kfctl node revoke w-1" in answer.operation:
-                break
-        else:
-            pytest.fail("the restart ended on the word of the thief")
-
-    await world.stop()
-    await world.start()
-    (found,) = (each for each in diagnose(await seen(world)) if each.host == "w-1")
-    assert (found.reason, found.severity) == ("IdentityContested", "error")
-    assert (found.fixes[0].arguments, found.fixes[0].destructive) == (("kfctl", "node", "revoke", "w-1"), True)
-
-    async with world.control() as stub:
-        await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-1"))
-    host.reports = True
-    await host.enrol(await world.token("worker", host="w-1"))
-    await world.until(lambda: world.coordinator.sessions.session("w-1").status is not None)
-    assert not is_contested(world)  # although the thief still tries
-
-
-async def test_silent_thief_is_noticed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contested, "TICK_S", 0.001)
-    host = await node(world)
-    async with silent(host):
-        host.start()
-        await world.until(lambda: is_contested(world))
-
-
-@pytest.mark.parametrize("what", ["streams", "connections"])
-async def test_thief_who_fills_the_hosts_quota_is_noticed(
-    world: World, monkeypatch: pytest.MonkeyPatch, what: str
-) -> None:
-    monkeypatch.setattr(contested, "TICK_S", LONG)
-    host = await node(world)
+async def test_thief_who_fills_the_hosts_quota_of_connections_is_noticed(loopback):
+    host = await node(loopback)
     async with contextlib.AsyncExitStack() as stack:
-        await stack.enter_async_context(silent(host, contested.MAX_STREAMS if what == "streams" else 1))
-        for _ in range(Limits().host.connections - 1 if what == "connections" else 0):
+        await stack.enter_async_context(silent(host))
+        for _ in range(Limits().host.connections - 1):
             stub = await stack.enter_async_context(host.stub())
             await stub.ReportHealth(wire.ReportHealthRequest(started=True))
-        assert not is_contested(world)
-        host.start()
-        await world.until(lambda: is_contested(world) and (what != "streams" or bool(host.specs)))
+        assert not is_contested(loopback, host.name)
+        hello = wire.ConnectRequest(hello=wire.Hello(protocol=1, time=time.time()))
+        async with host.stub() as stub:
+            with pytest.raises(grpc.aio.AioRpcError):
+                await stub.Connect(iter([hello]), timeout=LONG).read()
+        assert is_contested(loopback, host.name)
 
 
-async def test_new_key_outside_a_rotation_is_refused(world: World) -> None:
-    host = await node(world)
-    keys = world.coordinator.records.require_host("w-1").key_hashes
-    assert await status_of(renew(host)) is grpc.StatusCode.INVALID_ARGUMENT
-    assert world.coordinator.records.require_host("w-1").key_hashes == keys
-    assert is_contested(world)
+def test_new_key_outside_a_rotation_is_refused(cluster):
+    keys = cluster.coordinator.records.require_host("w1").key_hashes
+    with pytest.raises(InvalidInput):
+        renew(cluster, cluster.host("w1"))
+    assert cluster.coordinator.records.require_host("w1").key_hashes == keys
+    assert is_contested(cluster)
 
 
 @pytest.mark.parametrize("agent_renewed", [False, True])
-async def test_thief_who_renews_during_a_rotation_is_noticed(world: World, agent_renewed: bool) -> None:
-    host = await node(world)
-    thief = copy_of(host)
-    begin_rotation(world)
-    if agent_renewed:
-        host.identity = await renew(host)
-    thief.identity = await renew(thief)
-    async with silent(thief):
-        assert not is_contested(world)
-        host.start()
-        await world.until(lambda: is_contested(world))
+async def test_thief_who_renews_during_a_rotation_is_noticed(loopback, agent_renewed):
+    """The transport notices this, because the authorization refuses the agent's key."""
+    host = await node(loopback)
+    original, records = host.identity, loopback.coordinator.records
+    records.put_fleet_ca(FleetCARecord(old_keys=frozenset(records.require_host(host.name).key_hashes)))
+
+    async def renewed():
+        key = identity.new_key()
+        async with host.stub() as stub:
+            answer = await stub.RenewIdentity(wire.RenewIdentityRequest(csr=identity.new_csr(key, "")), timeout=LONG)
+        return identity.Identity(key, answer.certificate, original.ca)
+
+    agents_identity = await renewed() if agent_renewed else original
+    host.identity = await renewed()
+    async with silent(host):
+        assert not is_contested(loopback, host.name)
+        host.identity = agents_identity
+        hello = wire.ConnectRequest(hello=wire.Hello(protocol=1, time=time.time()))
+        async with host.stub() as stub:
+            with pytest.raises(grpc.aio.AioRpcError):
+                await stub.Connect(iter([hello]), timeout=LONG).read()
+        assert is_contested(loopback, host.name)
 
 
-async def test_crashes_during_a_renewal_are_no_alarm(world: World) -> None:
-    host = await node(world)
-    begin_rotation(world)
+def test_crashes_during_a_renewal_are_no_alarm(cluster):
+    host = cluster.host("w1")
+    cluster.stop_agent("w1")
+    begin_rotation(cluster)
     for _ in range(2):
-        await renew(host)  # the agent dies before it has saved the key
-    async with silent(host):  # and loses power after it has saved the third
-        host.identity = await renew(host)
-        host.start()
-        await world.until(lambda: world.coordinator.sessions.session("w-1").status is not None)
-    assert not is_contested(world)
+        renew(cluster, host)  # the agent dies before it has saved the key
+    Stream(cluster, host)  # and loses power after it has saved the third
+    host.key, host.certificate = renew(cluster, host)
+    reports = cluster.coordinator.sessions.session("w1").reports
+    cluster.start_agent("w1")
+    cluster.wait(2 * DEAD_S)
+    assert cluster.coordinator.sessions.session("w1").reports > reports
+    assert not is_contested(cluster)
 
 
-async def test_dead_stream_only_delays_the_status_of_the_new_one(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(contested, "TICK_S", LONG)
-    host, session = await node(world), world.coordinator.sessions.session("w-1")
-    async with silent(host) as old:
-        host.start()
-        await world.until(lambda: bool(host.specs))
-        late = NodeStatus(1, True, host.facts, version="late")  # it was still in the network
-        await old.write(wire.ConnectRequest(status=document.encode(late)))
-        await seen(world)
-        assert session.reports == 0
-    await world.until(lambda: session.status is not None)
-    assert session.status is not None
-    assert (session.status.version, is_contested(world)) == ("", False)
+def test_dead_stream_only_delays_the_status_of_the_new_one(cluster):
+    host, session = cluster.host("w1"), cluster.coordinator.sessions.session("w1")
+    cluster.stop_agent("w1")
+    old = Stream(cluster, host)
+    reports = session.reports
+    cluster.start_agent("w1")
+    old.send(status=NodeStatus(1, True, host.facts, version="late"))  # it was still in the network
+    assert (session.connections, session.reports) == (2, reports)
+    old.close()
+    assert session.reports == reports + 1
+    assert session.status.version != "late"
+    assert not is_contested(cluster)

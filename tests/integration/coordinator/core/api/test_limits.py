@@ -20,7 +20,7 @@ from kubefort.v1 import fleet_pb2 as wire
 from kubefort_coordinator.core.api.transport.limits import KIB, MIB, Limits
 from structlog.testing import capture_logs
 
-from tests.support.coordinator.world import LONG, World
+from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.fleet import cluster
 from tests.support.hostile.http2 import Client, connect, framed, tls
 
@@ -28,7 +28,7 @@ ENROL, SECRET, REPORT = "EnrolmentService/Enrol", "FleetService/FetchSecret", "F
 LIMITS = Limits(slots=16, waiting=64, silent=64, turn_s=0.02, request_s=LONG, authenticate_s=LONG, crowded_s=LONG)
 
 
-class Served(World):
+class Served(Loopback):
     worker: Identity
 
     def unauthenticated(self, source: str = "127.0.0.2") -> AbstractAsyncContextManager[Client]:
@@ -41,7 +41,7 @@ class Served(World):
         async with self.control() as stub:
             request = control_pb2.CreateTokenRequest(role="worker", host="honest")
             token = (await stub.CreateToken(request, timeout=LONG)).token
-        await self.host("honest", address="192.0.2.77", machine_id="a" * 32).enrol(token)
+        await self.host("honest", "192.0.2.77").enrol(token)
 
 
 Serve = Callable[[Limits], AbstractAsyncContextManager[Served]]
@@ -51,16 +51,9 @@ Serve = Callable[[Limits], AbstractAsyncContextManager[Served]]
 def serve(tmp_path: Path) -> Serve:
     @contextlib.asynccontextmanager
     async def serving(limits: Limits) -> AsyncIterator[Served]:
-        world = Served(tmp_path)
-        world.limits = limits
-        world.patch = cluster.fakes().install
-        await world.start()
-        world.worker = cluster.populate(world.coordinator, tmp_path / "bundles", 4)["w-0001"]
-        try:
-            async with asyncio.timeout(LONG):
-                yield world
-        finally:
-            await world.close()
+        async with Served(tmp_path, limits) as loopback, asyncio.timeout(LONG):
+            loopback.worker = cluster.populate(loopback.coordinator, tmp_path / "bundles", 4)["w-0001"]
+            yield loopback
 
     return serving
 
@@ -96,33 +89,33 @@ def is_open(client: socket.socket) -> bool:
 async def test_idle_connections_are_bounded_and_do_not_lock_out_others(
     serve: Serve, sources: list[str], data: bytes, crowded_s: float
 ) -> None:
-    async with serve(replace(LIMITS, crowded_s=crowded_s)) as world:
+    async with serve(replace(LIMITS, crowded_s=crowded_s)) as loopback:
         with contextlib.ExitStack() as held:
-            ports: dict[int, list[socket.socket]] = {world.enrolment_port: [], world.fleet_port: []}
+            ports: dict[int, list[socket.socket]] = {loopback.enrolment_port: [], loopback.fleet_port: []}
             for port, clients in ports.items():
                 for source in sources:
                     clients += await flood(held, port, source, 300 // len(sources), data)
-            await world.serves_others()
+            await loopback.serves_others()
             for clients in ports.values():
                 assert 0 < sum(map(is_open, clients)) <= 16 + 64
 
 
 async def test_flood_of_silent_connections_spares_a_slow_client_at_another_address(serve: Serve) -> None:
-    async with serve(LIMITS) as world:
+    async with serve(LIMITS) as loopback:
         with contextlib.ExitStack() as held:
-            (slow,) = await flood(held, world.fleet_port, "127.0.0.1", 1, b"")
-            idle = await flood(held, world.fleet_port, "127.0.0.2", 3 * LIMITS.silent, b"")
-            await world.until(lambda: not is_open(idle[LIMITS.silent]))
+            (slow,) = await flood(held, loopback.fleet_port, "127.0.0.1", 1, b"")
+            idle = await flood(held, loopback.fleet_port, "127.0.0.2", 3 * LIMITS.silent, b"")
+            await loopback.until(lambda: not is_open(idle[LIMITS.silent]))
             assert is_open(slow)
 
 
 async def test_only_an_unauthenticated_client_is_disconnected_in_time(serve: Serve) -> None:
     async with (
-        serve(replace(LIMITS, authenticate_s=1.0, crowded_s=1.0)) as world,
-        world.authenticated() as authenticated,
+        serve(replace(LIMITS, authenticate_s=1.0, crowded_s=1.0)) as loopback,
+        loopback.authenticated() as authenticated,
     ):
         await authenticated.call(SECRET, framed(b""))
-        async with world.unauthenticated() as unauthenticated:
+        async with loopback.unauthenticated() as unauthenticated:
             unauthenticated.open(ENROL)
             await unauthenticated.until_closed()
         await authenticated.call(SECRET, framed(b""))
@@ -130,15 +123,15 @@ async def test_only_an_unauthenticated_client_is_disconnected_in_time(serve: Ser
 
 async def test_unauthenticated_client_cannot_make_the_coordinator_buffer_a_large_message(serve: Serve) -> None:
     async with (
-        serve(replace(LIMITS, authenticate_s=1.0, crowded_s=1.0)) as world,
-        world.unauthenticated() as unauthenticated,
+        serve(replace(LIMITS, authenticate_s=1.0, crowded_s=1.0)) as loopback,
+        loopback.unauthenticated() as unauthenticated,
     ):
         sending = asyncio.create_task(
             unauthenticated.send(unauthenticated.open(ENROL), framed(bytes(32 * MIB), claimed=1 << 30))
         )
         most = 0
         while not sending.done():
-            connections = world.server._enrolment.listener.connections.values()
+            connections = loopback.server._enrolment.listener.connections.values()
             most = max([most, *(each.buffered for each in connections)])
             await asyncio.sleep(0.01)
         sending.exception()
@@ -146,7 +139,7 @@ async def test_unauthenticated_client_cannot_make_the_coordinator_buffer_a_large
 
 
 async def test_host_with_too_many_unfinished_bytes_is_disconnected(serve: Serve) -> None:
-    async with serve(LIMITS) as world, world.authenticated() as authenticated:
+    async with serve(LIMITS) as loopback, loopback.authenticated() as authenticated:
         with contextlib.suppress(OSError):
             for _ in range(5):
                 await authenticated.send(authenticated.open(REPORT), framed(bytes(MIB), claimed=MIB + 1))
@@ -157,8 +150,8 @@ async def test_host_with_too_many_unfinished_bytes_is_disconnected(serve: Serve)
 async def test_finished_calls_free_their_bytes(serve: Serve) -> None:
     request = framed(wire.FetchSecretRequest(name="x" * 1000).SerializeToString() * 60)
     async with (
-        serve(replace(LIMITS, host=replace(LIMITS.host, buffered=128 * KIB))) as world,
-        world.authenticated() as authenticated,
+        serve(replace(LIMITS, host=replace(LIMITS.host, buffered=128 * KIB))) as loopback,
+        loopback.authenticated() as authenticated,
     ):
         authenticated.open(REPORT)  # another call stays open, as an agent's session does
         for _ in range(10):
@@ -168,7 +161,7 @@ async def test_finished_calls_free_their_bytes(serve: Serve) -> None:
 
 async def test_calls_of_a_host_are_bounded_in_number_and_time(serve: Serve) -> None:
     limits = replace(LIMITS, host=replace(LIMITS.host, calls=3), request_s=2.0)
-    async with serve(limits) as world, world.authenticated() as authenticated:
+    async with serve(limits) as loopback, loopback.authenticated() as authenticated:
         streams = [authenticated.open(REPORT) for _ in range(4)]
         while not any(each.ended for each in streams):
             await asyncio.sleep(0.01)
@@ -178,17 +171,17 @@ async def test_calls_of_a_host_are_bounded_in_number_and_time(serve: Serve) -> N
 
 
 async def test_connections_of_a_host_are_bounded_and_a_revoked_key_loses_them(serve: Serve) -> None:
-    async with serve(LIMITS) as world, contextlib.AsyncExitStack() as held:
-        stolen = [await held.enter_async_context(world.authenticated()) for _ in range(8)]
+    async with serve(LIMITS) as loopback, contextlib.AsyncExitStack() as held:
+        stolen = [await held.enter_async_context(loopback.authenticated()) for _ in range(8)]
         for each in stolen:
             await each.call(SECRET, framed(b""))
-        async with world.authenticated() as ninth:
+        async with loopback.authenticated() as ninth:
             ninth.open(SECRET)
             await ninth.until_closed()
-        key, ca = identity.new_key(), world.coordinator.pki.fleet_ca
+        key, ca = identity.new_key(), loopback.coordinator.pki.fleet_ca
         certificate = ca.sign(identity.new_csr(key, "w-0001"), "w-0001", (identity.AGENTS,))
-        world.coordinator.publisher.update_host("w-0001", key_hashes=(identity.certificate_hash(certificate),))
-        async with world.authenticated(Identity(key, certificate, ca.certificate)) as owner:
+        loopback.coordinator.publisher.update_host("w-0001", key_hashes=(identity.certificate_hash(certificate),))
+        async with loopback.authenticated(Identity(key, certificate, ca.certificate)) as owner:
             await owner.call(SECRET, framed(b""))
             await stolen[0].until_closed()
             assert not owner.closed
@@ -196,7 +189,7 @@ async def test_connections_of_a_host_are_bounded_and_a_revoked_key_loses_them(se
 
 async def test_compressed_messages_and_large_metadata_are_refused(serve: Serve) -> None:
     method = "ControlService/ListTokens"
-    async with serve(LIMITS) as world, world.authenticated(world.operator) as client:
+    async with serve(LIMITS) as loopback, loopback.authenticated(loopback.operator) as client:
         assert await client.call(method, framed(b""))
         assert not await client.call(method, framed(gzip.compress(b""), compressed=True), {"grpc-encoding": "gzip"})
         assert not await client.call(method, framed(b""), {"x": "x" * 5000})
@@ -204,14 +197,14 @@ async def test_compressed_messages_and_large_metadata_are_refused(serve: Serve) 
 
 async def test_operator_can_send_a_large_first_request(serve: Serve) -> None:
     padding = b"\xfa\x7f\x80\x80\x80\x04" + bytes(8 * MIB)  # an unknown field
-    async with serve(LIMITS) as world, world.control() as stub:
+    async with serve(LIMITS) as loopback, loopback.control() as stub:
         await stub.ListTokens(control_pb2.ListTokensRequest.FromString(padding), timeout=LONG)
 
 
 async def test_wrong_tokens_are_logged_with_their_source_and_without_the_secret(serve: Serve) -> None:
     csr, secret = identity.new_csr(identity.new_key(), "x"), "s3cr3ts3cr3ts3cr"
-    async with serve(LIMITS) as world, world.unauthenticated("127.0.0.9") as unauthenticated:
-        facts = document.encode(world.host("x", machine_id="b" * 32).facts)
+    async with serve(LIMITS) as loopback, loopback.unauthenticated("127.0.0.9") as unauthenticated:
+        facts = document.encode(loopback.host("x").facts)
         with capture_logs() as entries:
             for token in [f"abcdef.{secret}", secret] * 15:
                 request = wire.EnrolRequest(token=token, csr=csr, facts=facts)
@@ -223,19 +216,19 @@ async def test_wrong_tokens_are_logged_with_their_source_and_without_the_secret(
 
 @pytest.mark.slow
 async def test_hundred_joins_from_one_address_all_succeed(serve: Serve) -> None:
-    async with serve(Limits()) as world:
-        address = world.enrolment_address
+    async with serve(Limits()) as loopback:
+        address = loopback.enrolment_address
 
         async def join(number: int) -> None:
-            facts = world.host(f"n{number}", machine_id=f"{number + 1:032x}").facts
-            token = world.coordinator.tokens.create("worker", host=facts.hostname)
+            facts = loopback.host(f"n{number}").facts
+            token = loopback.coordinator.tokens.create("worker", host=facts.hostname)
             csr = identity.new_csr(identity.new_key(), "x")
             request = wire.EnrolRequest(token=token, csr=csr, facts=document.encode(facts))
-            ca = await enrolment._retry_while_busy(lambda: asyncio.to_thread(identity.fetch_ca, address, world.pin))
+            ca = await enrolment._retry_while_busy(lambda: asyncio.to_thread(identity.fetch_ca, address, loopback.pin))
             await enrolment._retry_while_busy(lambda: enrolment._send(request, address, ca))
 
         await asyncio.gather(*map(join, range(100)))
-        assert len(world.coordinator.records.hosts()) == 104
+        assert len(loopback.coordinator.records.hosts()) == 104
 
 
 @pytest.mark.parametrize(

@@ -1,54 +1,34 @@
 """The coordinator detects a cloned host, a changed machine-id and a restored disk, and says how to fix them."""
 
-import asyncio
-
-from kubefort.model.hosts.status import Event
-
-from tests.support.coordinator.records import node, seen
-from tests.support.coordinator.world import Host, World
+from tests.explore.callers import Stream, copy_of, events, overview, start_agent
+from tests.explore.host import RECONNECT_S
 
 
-def events(world: World, reason: str) -> list[Event]:
-    return [event for _, event in world.coordinator.records.events() if event.reason == reason]
-
-
-async def test_clone_is_refused_and_the_original_stays_connected(world: World) -> None:
-    host = await node(world)
-    host.start()
-    session = world.coordinator.sessions.session
-    await world.until(lambda: session("w-1").connections == 1)
-    copy = Host(world, "w-1", machine_id="another", identity=host.identity)
-    world.hosts.append(copy)
-    copy.start()
-    await world.until(lambda: bool(events(world, "HostRefused")))
-    (overview,) = (await seen(world)).hosts
-    assert overview.connected
-    why, (first, second) = overview.refusal, overview.refused_hint.splitlines()
-    assert all(fact in why for fact in ("of w-1", "machine-id another", "machine-w-1"))
-    assert "`echo machine-w-1 >/etc/machine-id`" in first
+def test_clone_is_refused_and_the_original_stays_connected(cluster):
+    clone = copy_of(cluster, cluster.host("w1"), machine_id="another")
+    start_agent(cluster, clone)
+    cluster.wait(3 * RECONNECT_S)
+    (host,) = (host for host in overview(cluster).hosts if host.name == "w1")
+    assert host.connected
+    first, second = host.refused_hint.splitlines()
+    assert all(fact in host.refusal for fact in ("of w1", "machine-id another", "machine-2"))
+    assert "`echo machine-2 >/etc/machine-id`" in first
     assert "`kfctl reset`" in second
-    assert copy.specs == []
-    assert len(events(world, "HostRefused")) == 1
+    assert clone.specs == []
+    assert len(events(cluster, "HostRefused")) == 1
 
-    assert copy.task is not None
-    copy.task.cancel()
-    await asyncio.wait({copy.task})
-    copy.machine_id = ""
-    copy.start()
-    await world.until(lambda: not session("w-1").refused)
+    clone.other_facts["machine_id"] = "machine-2"
+    cluster.wait(2 * RECONNECT_S)
+    assert not cluster.coordinator.sessions.session("w1").refused
 
 
-async def test_restored_disk_is_reported_once(world: World) -> None:
-    host = await node(world)
-    host.start()
-    await world.until(lambda: world.coordinator.records.require_host("w-1").observed_generation > 1)
-    await host.stop()
-    reached = world.coordinator.records.require_host("w-1").observed_generation
-    host.reports = False  # a host that caught up and regressed again would be reported again
-    for host.generation in (reached, reached - 1, reached - 1):
-        host.specs.clear()
-        host.start()
-        await world.until(lambda: bool(host.specs))
-        await host.stop()
-    (event,) = events(world, "HostGenerationRegressed")
+def test_restored_disk_is_reported_once(cluster):
+    cluster.stop_agent("w1")
+    reached = cluster.coordinator.records.require_host("w1").observed_generation
+    assert reached > 1
+    for generation in (reached, reached - 1, reached - 1):
+        stream = Stream(cluster, cluster.host("w1"), generation=generation)
+        assert "spec" in stream.kinds
+        stream.close()
+    (event,) = events(cluster, "HostGenerationRegressed")
     assert f"generation {reached - 1}, was {reached}" in event.message

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.access import OPERATORS_BINDING
-from kubefort.model.settings.cluster import HostEntry
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort.system.supervisor import Supervisor
@@ -19,9 +18,8 @@ from kubefort_coordinator.core.pki import operators, users
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
 
 from tests.lab.artifacts import CURRENT
-from tests.support.coordinator.operators import add_operator
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.world import World, hold_port
+from tests.support.coordinator.loopback import Loopback, hold_port
+from tests.support.coordinator.records import store_cluster
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually
 
@@ -32,28 +30,28 @@ KIND = operator_binding.KIND
 class BoundCluster:
     """A coordinator whose Kubernetes API is `server`."""
 
-    world: World
+    loopback: Loopback
     server: ApiServer
 
     def use(self, client: KubernetesClient) -> None:
-        self.world.coordinator.kubernetes = lambda *hosts: client  # type: ignore[method-assign]
+        self.loopback.coordinator.kubernetes = lambda *hosts: client  # type: ignore[method-assign]
 
     async def fetch(self, operator: Identity) -> Identity:
         """Return the credentials in a new kubeconfig of an operator."""
         key = identity.new_key()
-        async with self.world.control(operator) as stub:
+        async with self.loopback.control(operator) as stub:
             answer = await stub.IssueKubeconfig(wire.IssueKubeconfigRequest(csr=identity.new_csr(key, "any")))
         return Identity(key, answer.certificate, answer.ca)
 
     async def revoke(self, name: str, caller: Identity | None = None) -> str:
         """Revoke an operator, and return what access remains."""
-        async with self.world.control(caller) as stub:
+        async with self.loopback.control(caller) as stub:
             answer = await stub.RevokeOperator(wire.RevokeOperatorRequest(name=name))
-        assert self.world.coordinator.records.operator(name) is None
+        assert self.loopback.coordinator.records.operator(name) is None
         return str(answer.remaining_access.message)
 
     async def set_role(self, name: str, role: str) -> str:
-        async with self.world.control() as stub:
+        async with self.loopback.control() as stub:
             answer = await stub.SetOperatorRole(wire.SetOperatorRoleRequest(name=name, role=role))
         return str(answer.remaining_access.message)
 
@@ -78,29 +76,29 @@ class BoundCluster:
 
 
 @pytest.fixture
-async def cluster(running: Running, tmp_path: Path) -> AsyncIterator[BoundCluster]:
-    await running.bootstrap((HostEntry("cp-1", "control-plane"),))
-    ca = running.world.coordinator.credentials.ca("kubernetes").certificate
+async def cluster(loopback: Loopback, tmp_path: Path) -> AsyncIterator[BoundCluster]:
+    store_cluster(loopback)
+    ca = loopback.coordinator.credentials.ca("kubernetes").certificate
     async with api_server(tmp_path, CURRENT, client_ca=ca) as server:
-        bound = BoundCluster(running.world, server)
+        bound = BoundCluster(loopback, server)
         bound.use(server.client)
         yield bound
 
 
 async def test_revoking_ends_the_access_of_kubeconfigs_for_good(cluster: BoundCluster) -> None:
-    world = cluster.world
-    root = await cluster.fetch(world.operator)
-    alice = add_operator(world, "alice", "admin")
+    loopback = cluster.loopback
+    root = await cluster.fetch(loopback.operator)
+    alice = loopback.add_operator("alice", "admin")
     first = await cluster.fetch(alice)
     second = await cluster.fetch(alice)
     await cluster.expect(allowed=(root, first, second))
-    async with world.control() as stub:
+    async with loopback.control() as stub:
         await stub.RevokeOperator(wire.RevokeOperatorRequest(name="alice", dry_run=True))
-    assert first.common_name in operators.kubernetes_admins(world.coordinator.records)
+    assert first.common_name in operators.kubernetes_admins(loopback.coordinator.records)
     assert await cluster.revoke("alice") == ""
     await cluster.expect(allowed=(root,), refused=(first, second))
 
-    alice = add_operator(world, "alice", "admin")
+    alice = loopback.add_operator("alice", "admin")
     namesake = await cluster.fetch(alice)
     await cluster.expect(allowed=(namesake,), refused=(first,))
     assert await cluster.set_role("alice", "operator") == ""
@@ -112,20 +110,20 @@ async def test_revoking_ends_the_access_of_kubeconfigs_for_good(cluster: BoundCl
     await cluster.expect(allowed=(root,), refused=(promoted,))
 
     # Root's `kfctl init` issues another key, which must not end the kubeconfigs.
-    operators.add_local_admin(world.coordinator.records, "admin", "another key")
-    assert operators.kubernetes_admins(world.coordinator.records) == [root.common_name]
+    operators.add_local_admin(loopback.coordinator.records, "admin", "another key")
+    assert operators.kubernetes_admins(loopback.coordinator.records) == [root.common_name]
 
-    bob = await cluster.fetch(add_operator(world, "bob", "admin"))
+    bob = await cluster.fetch(loopback.add_operator("bob", "admin"))
     await cluster.server.client.apply(shapes.binding("own", "any", [shapes.user(bob.common_name)], "default"))
     assert "RoleBinding default/own" in await cluster.revoke("bob")
 
 
 async def test_the_binding_follows_the_records(cluster: BoundCluster) -> None:
-    world = cluster.world
-    coordinator = world.coordinator
+    loopback = cluster.loopback
+    coordinator = loopback.coordinator
     api = cluster.server.client
-    root = await cluster.fetch(world.operator)
-    alice = await cluster.fetch(add_operator(world, "alice", "admin"))
+    root = await cluster.fetch(loopback.operator)
+    alice = await cluster.fetch(loopback.add_operator("alice", "admin"))
     snapshot = await api.get(KIND, OPERATORS_BINDING, api_version=shapes.RBAC)
     assert snapshot is not None
 
@@ -133,11 +131,11 @@ async def test_the_binding_follows_the_records(cluster: BoundCluster) -> None:
         cluster.use(cluster.server.client_of("any", "any", f"https://127.0.0.1:{closed.getsockname()[1]}"))
         assert OPERATORS_BINDING in await cluster.set_role("alice", "viewer")
         assert OPERATORS_BINDING in await cluster.revoke("alice")
-        bob = await cluster.fetch(add_operator(world, "bob", "admin"))
+        bob = await cluster.fetch(loopback.add_operator("bob", "admin"))
         await cluster.expect(allowed=(alice,), refused=(bob,))
     cluster.use(api)
     coordinator.memory(Supervisor).time_scale = 0.02
-    world.start_controller("operator-binding")
+    loopback.start_controller("operator-binding")
     await cluster.expect(allowed=(root, bob), refused=(alice,))
 
     # A restore of etcd brings back the old subjects.

@@ -5,123 +5,92 @@ import datetime
 import grpc.aio
 import msgspec
 import pytest
-from kubefort.errors import Refused
+from kubefort.errors import KubefortError, Refused
 from kubefort.pki import identity
 from kubefort.pki.identity import Identity
-from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.core.api import enrolment
-from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort.v1 import fleet_pb2
 
+from tests.explore.callers import enrol, machine, overview, token
+from tests.explore.host import RECONNECT_S
 from tests.support.coordinator.records import node, seen
-from tests.support.coordinator.world import Host, World
 
 SECRET = fleet_pb2.FetchSecretRequest(name="pki/ca.crt")
 
 
-def expire_certificate(world: World, host: Host) -> None:
-    """Expire the host's client certificate, also in the coordinator state."""
-    assert host.identity is not None
-    request = identity.new_csr(host.identity.key, "")
-    minute = datetime.timedelta(minutes=-1)
-    ended = world.coordinator.pki.fleet_ca.sign(request, host.name, (identity.AGENTS,), lifetime=minute)
-    host.identity = Identity(host.identity.key, ended, host.identity.ca)
-    world.coordinator.publisher.update_host(host.name, certificate_not_after=identity.not_after(ended))
-
-
-async def refusal(host: Host) -> Refused:
-    async with host.stub() as stub:
-        with pytest.raises(grpc.aio.AioRpcError) as caught:
-            await stub.FetchSecret(SECRET)
-    error = identity.as_error(caught.value)
-    assert isinstance(error, Refused)
-    return error
-
-
-def persistent_fields(record: HostRecord) -> HostRecord:
+def persistent_fields(record):
     facts = msgspec.structs.replace(record.facts, time=0.0)
     return msgspec.structs.replace(record, facts=facts, key_hashes=(), certificate_not_after=0.0)
 
 
-async def test_host_with_an_expired_certificate_reenrols_with_a_new_key(world: World) -> None:
-    host = await node(world)
-    expire_certificate(world, host)
+async def test_host_with_an_expired_certificate_reenrols_with_a_new_key(loopback):
+    host, coordinator = await node(loopback), loopback.coordinator
+    request, past = identity.new_csr(host.identity.key, ""), datetime.timedelta(minutes=-1)
+    expired = coordinator.pki.fleet_ca.sign(request, host.name, (identity.AGENTS,), lifetime=past)
+    host.identity = Identity(host.identity.key, expired, host.identity.ca)
+    coordinator.publisher.update_host(host.name, certificate_not_after=identity.not_after(expired))
     async with host.stub() as stub:
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.FetchSecret(SECRET, timeout=5)
     assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
-    assert (await seen(world)).hosts[0].identity == "expired"
-    before = world.coordinator.records.require_host("w-1")
-    answer = await host.enrol(await world.token("worker", host="w-1"))
+    assert (await seen(loopback)).hosts[0].identity == "expired"
+
+    before = coordinator.records.require_host(host.name)
+    answer = await host.enrol(await loopback.token("worker", host=host.name))
     assert (answer.member, answer.operation_id) == (True, "")
-    after = world.coordinator.records.require_host("w-1")
+    after = coordinator.records.require_host(host.name)
     assert persistent_fields(after) == persistent_fields(before)
     assert not set(after.key_hashes) & set(before.key_hashes)
-    assert (await seen(world)).hosts[0].identity == "valid"
+    assert (await seen(loopback)).hosts[0].identity == "valid"
     async with host.stub() as stub:
         assert (await stub.FetchSecret(SECRET)).content
-    event = world.coordinator.records.events()[-1][1]
+    event = coordinator.records.events()[-1][1]
     assert (event.reason, event.kind) == ("HostReadmitted", "Warning")
     assert "127.0.0.1" in event.message
 
 
-async def test_reenrolment_is_refused_with_a_token_for_another_role(world: World) -> None:
-    host = await node(world)
-    with pytest.raises(grpc.aio.AioRpcError, match="w-1 is already enrolled as a worker") as caught:
-        await host.enrol(await world.token("control-plane", host="w-1"))
-    assert "`kfctl node readmit w-1`" in identity.as_error(caught.value).hint
+def test_reenrolment_is_refused_with_a_token_for_another_role(cluster):
+    cluster.stop_agent("w1")
+    cluster.coordinator.publisher.update_cluster(expected=())  # otherwise the role in cluster.yaml is compared first
+    with pytest.raises(KubefortError, match="w1 is already enrolled as a worker") as caught:
+        enrol(cluster, cluster.host("w1"), token(cluster, "control-plane", host="w1"))
+    assert "`kfctl node readmit w1`" in caught.value.hint
 
 
-async def test_token_cannot_replace_a_connected_host(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(enrolment, "DISCONNECT_TIMEOUT_S", 0.2)
-    host = await node(world)
-    host.start()
-    await world.until(lambda: bool(host.specs))
-    thief, token = Host(world, "w-1", address=host.address), await world.token("worker", host="w-1")
-    with pytest.raises(grpc.aio.AioRpcError, match=r"w-1.* still connected") as caught:
-        await thief.enrol(token)
-    assert "kfctl node revoke w-1" in identity.as_error(caught.value).hint
-    async with host.stub() as stub:
-        assert (await stub.FetchSecret(SECRET)).content
+def test_token_cannot_replace_a_connected_host(cluster):
+    with pytest.raises(Refused, match=r"w1.* still connected") as caught:
+        enrol(cluster, machine("w1", 2), token(cluster, host="w1"))
+    assert "kfctl node revoke w1" in caught.value.hint
+    assert cluster.call("FetchSecret", cluster.host("w1"), name=SECRET.name).content
 
 
-async def test_reenrolment_waits_for_the_old_connection_to_close(world: World) -> None:
-    host = await node(world)
-    host.start()
-    await world.until(lambda: bool(host.specs))
-    token, again = await world.token("worker", host="w-1"), Host(world, "w-1", address=host.address)
-    assert host.task is not None
-    world.coordinator.changed.notify()
-    host.task.cancel()
-    assert (await again.enrol(token)).member
+def test_reenrolment_waits_for_the_old_connection_to_close(cluster):
+    began = cluster.now
+    cluster.later(20, lambda: cluster.stop_agent("w1"))
+    assert enrol(cluster, machine("w1", 2), token(cluster, host="w1")).member
+    assert cluster.now == began + 20
 
 
-async def test_revoked_host_is_disconnected_immediately_and_can_reenrol(world: World) -> None:
-    host = await node(world)
-    host.start()
-    await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 1)
-    async with world.control() as stub:
-        with pytest.raises(grpc.aio.AioRpcError, match="w-9"):
-            await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-9"))
-        await stub.RevokeHost(control_pb2.RevokeHostRequest(name="w-1"))
-    await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 0)
-    error = await refusal(host)
-    assert "replaced or revoked" in error.message
-    assert "`kfctl node readmit " in error.hint
-    assert (await seen(world)).hosts[0].identity == "revoked"
-    assert (await host.enrol(await world.token("worker", host="w-1"))).member
-    await world.until(lambda: world.coordinator.sessions.session("w-1").connections == 1)
+def test_revoked_host_is_disconnected_immediately_and_can_reenrol(cluster):
+    host, session = cluster.host("w1"), cluster.coordinator.sessions.session("w1")
+    with pytest.raises(KubefortError, match="w9"):
+        cluster.call("RevokeHost", name="w9")
+    assert session.connections == 1
+    cluster.call("RevokeHost", name="w1")
+    assert session.connections == 0
+    with pytest.raises(Refused, match="replaced or revoked") as caught:
+        cluster.call("FetchSecret", host, name=SECRET.name)
+    assert "`kfctl node readmit " in caught.value.hint
+    assert [host.name for host in overview(cluster).hosts if host.identity == "revoked"] == ["w1"]
+    assert enrol(cluster, host, token(cluster, host="w1")).member
+    cluster.wait(2 * RECONNECT_S)
+    assert session.connections == 1
 
 
-@pytest.mark.parametrize("name", ["w-1", "renamed"])
 @pytest.mark.parametrize(("is_connected", "flags"), [(False, "--force --no-drain"), (True, "--no-drain")])
-async def test_reinstalled_host_gets_a_removal_command_that_works(
-    world: World, name: str, is_connected: bool, flags: str
-) -> None:
-    host = await node(world)
-    if is_connected:
-        host.start()
-        await world.until(lambda: bool(host.specs))
-    reinstalled = Host(world, name, address=host.address, machine_id="new")
-    with pytest.raises(grpc.aio.AioRpcError) as caught:
-        await reinstalled.enrol(await world.token("worker"))
-    assert f"`kfctl node remove w-1 {flags}`" in identity.as_error(caught.value).hint
+def test_reinstalled_host_gets_a_removal_command_that_works(cluster, is_connected, flags):
+    if not is_connected:
+        cluster.stop_agent("w1")
+    for name in ("w1", "renamed"):
+        with pytest.raises(Refused) as caught:
+            enrol(cluster, machine(name, 2, machine_id="new"), token(cluster))
+        assert f"`kfctl node remove w1 {flags}`" in caught.value.hint

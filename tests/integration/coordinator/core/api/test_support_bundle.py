@@ -27,8 +27,7 @@ from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 
 from tests.support import planted
-from tests.support.coordinator.operators import add_operator
-from tests.support.coordinator.world import World
+from tests.support.coordinator.loopback import Loopback
 
 SETTINGS = ("flag", "env", "patch", "file", "kubelet", "mirror", "proxy", "s3-url")
 STORED = ("argument", "registry", "helm", "s3", "bmc")
@@ -43,14 +42,14 @@ class Planted:
     values: list[bytes]
 
 
-def copy_coordinator(world: World, root: Path) -> None:
+def copy_coordinator(loopback: Loopback, root: Path) -> None:
     """Put the coordinator's files where they are on its own host."""
-    shutil.copytree(world.coordinator.directory, root / "var/lib/kubefort/coordinator", dirs_exist_ok=True)
+    shutil.copytree(loopback.coordinator.directory, root / "var/lib/kubefort/coordinator", dirs_exist_ok=True)
 
 
 @pytest.fixture
-async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Planted:
-    coordinator, records = world.coordinator, world.coordinator.records
+async def site(loopback: Loopback, agent: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Planted:
+    coordinator, records = loopback.coordinator, loopback.coordinator.records
     s = {name: planted.secret(name) for name in (*SETTINGS, *STORED, *UNKNOWN)}
     s |= {name: s[name].replace("/", "") for name in ("mirror", "proxy", "s3-url", "url")}
     record = records.require_cluster()
@@ -66,7 +65,7 @@ async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.Mo
     )
     with coordinator.publisher.transaction():
         records.put_cluster(msgspec.structs.replace(record, cluster=cluster))
-    await world.until(lambda: not_converged(coordinator, "cp-1") is None)
+    await loopback.until(lambda: not_converged(coordinator, "cp-1") is None)
     coordinator.pki.ensure_cluster_keys("ECDSA-P256")
     coordinator.pki.store_file(f"{s['registry']}\n".encode())
     bmc = Bmc("ipmi://127.0.0.1:9", "admin", coordinator.pki.store_file(f"{s['bmc']}\n".encode()))
@@ -81,7 +80,7 @@ async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.Mo
         coordinator.pki.secret(coordinator.pki.ensure_vip_key(1)),
         base64.b64decode(encryption.read_text().partition("secret: ")[2].split()[0]),
     ]
-    token = await world.token("worker")
+    token = await loopback.token("worker")
     lines = [f"planted [{form}] end" for value in known for form in planted.forms(value)]
     lines += [f"dial https://u:{s['url']}@example.com", f"Authorization: Custom {s['header']}", f"join with {token}"]
     lines += [f"kubeconfig {base64.b64encode(keys[0].encode()).decode()}", json.dumps(keys[0]), *keys[0].splitlines()]
@@ -96,7 +95,7 @@ async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.Mo
             Event(1.0, "cp-1", f"Drift{start}", "; ".join(some), diff=tuple(f"+ {each}" for each in some))
         )
     coordinator.audit.record(AuditEntry(time.time(), "operator/a", "AddBundle", "failed", details={"directory": text}))
-    await world.host("w-1", address="192.0.2.2").enrol(token)
+    await loopback.host("w-1", address="192.0.2.2").enrol(token)
     status = coordinator.sessions.session("cp-1").status
     assert status is not None
     coordinator.sessions.session("w-1").status = msgspec.structs.replace(
@@ -126,18 +125,18 @@ async def site(world: World, agent: Path, tmp_path: Path, monkeypatch: pytest.Mo
         files.write(tmp_path / "bin" / name, f"#!/bin/sh\n{script}\n", 0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
     monkeypatch.setattr(support_bundle, "ROOT", tmp_path / "laptop")
-    copy_coordinator(world, agent)
+    copy_coordinator(loopback, agent)
     others = (*(s[name] for name in UNKNOWN), token[7:], keys[-1].splitlines()[2])
     return Planted(agent, [*known, *(each.encode() for each in others)])
 
 
-async def bundle(world: World, who: Identity | None, directory: Path) -> dict[str, str]:
+async def bundle(loopback: Loopback, who: Identity | None, directory: Path) -> dict[str, str]:
     if who is not None:
-        credentials.save(directory / "kfctl.json", credentials.admitted(world.fleet_address, who))
+        credentials.save(directory / "laptop.json", credentials.admitted(loopback.fleet_address, who))
     request = support_bundle.SupportBundleRequest(
         (), "", local=False, max_hosts=20, since_s=86400.0, tail=5000, timeout_s=300.0
     )
-    found = await support_bundle.collect(directory / "kfctl.json", request, print)
+    found = await support_bundle.collect(directory / "laptop.json", request, print)
     support_archive.write(found, directory / "out.tar.gz")
     return planted.read(directory / "out.tar.gz")
 
@@ -146,9 +145,11 @@ def statuses(found: dict[str, str]) -> list[str]:
     return [each["status"] for each in json.loads(found["index.json"])["hosts"]]
 
 
-async def test_bundle_has_the_useful_text_and_no_planted_secret(world: World, site: Planted, tmp_path: Path) -> None:
+async def test_bundle_has_the_useful_text_and_no_planted_secret(
+    loopback: Loopback, site: Planted, tmp_path: Path
+) -> None:
     assert planted.leaks({"journal": (tmp_path / "journal").read_text()}, site.values)
-    found = await bundle(world, world.operator, tmp_path)
+    found = await bundle(loopback, loopback.operator, tmp_path)
     assert planted.leaks(found, site.values) == []
     assert statuses(found) == ["collected", "missing"]
     logs = ("hosts/cp-1/logs/kubelet.log", "hosts/cp-1/logs/etcd.log", "hosts/cp-1/facts/firewall.txt")
@@ -163,9 +164,9 @@ async def test_bundle_has_the_useful_text_and_no_planted_secret(world: World, si
 
 
 async def test_operator_gets_no_control_plane_host_and_no_audit_log(
-    world: World, site: Planted, tmp_path: Path
+    loopback: Loopback, site: Planted, tmp_path: Path
 ) -> None:
-    found = await bundle(world, add_operator(world, "bob", "operator"), tmp_path)
+    found = await bundle(loopback, loopback.add_operator("bob", "operator"), tmp_path)
     assert planted.leaks(found, site.values) == []
     assert statuses(found) == ["missing", "missing"]
     assert ("cluster/state.json" in found, "cluster/audit.json" in found) == (True, False)
@@ -173,14 +174,14 @@ async def test_operator_gets_no_control_plane_host_and_no_audit_log(
 
 @pytest.mark.parametrize("half_joined", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_host_alone_needs_no_credentials_agent_or_spec(
-    world: World, site: Planted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, half_joined: bool
+    loopback: Loopback, site: Planted, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, half_joined: bool
 ) -> None:
     root = shutil.copytree(site.root, tmp_path / "alone")
     if half_joined:
         (root / "var/lib/kubefort/spec.json").unlink()
         (root / "var/lib/kubefort/identity/tls.crt").unlink()
     monkeypatch.setattr(support_bundle, "ROOT", root)
-    found = await bundle(world, None, tmp_path)
+    found = await bundle(loopback, None, tmp_path)
     assert planted.leaks(found, site.values) == []
     assert statuses(found) == ["collected"]
     assert {name.rpartition("/")[2] for name, text in found.items() if "planted [(hidden)] end" in text} == {

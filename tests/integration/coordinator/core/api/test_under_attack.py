@@ -13,7 +13,7 @@ from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.features.registry import with_features
 
-from tests.support.coordinator.world import LONG, World
+from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.fleet import cluster
 from tests.support.hostile.attacks import Target
 from tests.support.hostile.process import Attacker
@@ -23,23 +23,23 @@ SECONDS = float(os.environ.get("KUBEFORT_ATTACK_SECONDS", "30"))
 
 @pytest.mark.slow
 async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_path: Path) -> None:
-    world = World(tmp_path)
+    loopback = Loopback(tmp_path)
     coordinator = with_features(Coordinator(tmp_path / "state"))
     identities = cluster.populate(coordinator, tmp_path / "bundles", 5)
     token = coordinator.tokens.create("worker", uses=100)
     bound = coordinator.tokens.create("worker", host="honest")  # needs no API server
     artifact = await asyncio.to_thread(_large_artifact, coordinator)
     coordinator.close()
-    ports = (f"--enrolment-port={world.enrolment_port}", f"--fleet-port={world.fleet_port}", "--metrics-port=0")
+    ports = (f"--enrolment-port={loopback.enrolment_port}", f"--fleet-port={loopback.fleet_port}", "--metrics-port=0")
     command = ("-m", "kubefort_coordinator.main", f"--state-dir={tmp_path / 'state'}", "run", "--listen=127.0.0.1")
     with (tmp_path / "log").open("wb") as log:
         server = await asyncio.create_subprocess_exec(sys.executable, *command, *ports, stderr=log)
 
     async def serve_others() -> float:
         begin = time.monotonic()
-        async with world.control() as stub:
+        async with loopback.control() as stub:
             await stub.GetOverview(control_pb2.GetOverviewRequest(), timeout=LONG, wait_for_ready=True)
-        await asyncio.to_thread(identity.fetch_ca, world.enrolment_address, world.pin)
+        await asyncio.to_thread(identity.fetch_ca, loopback.enrolment_address, loopback.pin)
         return time.monotonic() - begin
 
     try:
@@ -49,7 +49,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
         outsiders = ("127.0.0.2", "127.0.0.3", "127.0.0.4")
         worker = identities["w-0001"]
         target = Target(
-            "127.0.0.1", world.enrolment_port, world.fleet_port, outsiders, "127.0.0.5", worker, token, artifact
+            "127.0.0.1", loopback.enrolment_port, loopback.fleet_port, outsiders, "127.0.0.5", worker, token, artifact
         )
         samples = []
         with Attacker(target) as attacker:
@@ -58,7 +58,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
             while time.monotonic() < end:
                 samples.append((await serve_others(), process.memory_info().rss, process.num_fds()))
                 await asyncio.sleep(0.25)
-            await world.host("honest", address="192.0.2.77", machine_id="a" * 32).enrol(bound)
+            await loopback.host("honest", "192.0.2.77").enrol(bound)
             counts = attacker.stop()
         slowest, peak, descriptors = map(max, zip(*samples, strict=True))
         cpu = sum(process.cpu_times()[:2]) - cpu
@@ -66,8 +66,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
     finally:
         server.kill()
         await server.wait()
-        for held in world.ports:
-            held.close()
+        loopback.release_ports()
     assert counts.pop("accepted") == 0
     assert min(counts.values()) > 0
     assert {"worker_huge_statuses", "worker_events", "outsider_wrong_tokens"} <= {*counts}

@@ -3,36 +3,34 @@
 import asyncio
 import base64
 import contextlib
+import datetime
 import json
 import math
 import os
 import re
 import sys
-import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from textwrap import dedent, indent
-from typing import Any
 
-import grpc
 import pytest
 import yaml
-from kfctl.api import credentials
 from kubefort.config import host_files, loader
+from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm import hardening
 from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.settings.cluster import Cluster, HostEntry
+from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
-from kubefort.v1.control_pb2 import IssueKubeconfigRequest
+from kubefort.v1.control_pb2 import ReadAuditRequest
 from kubefort_agent.core.components import component
 from kubefort_agent.core.components.component import Component, Context
 from kubefort_agent.system.facts import HostFacts
 
 from tests.lab.artifacts import CURRENT, OLDEST, PACKAGED, fetch_binaries, minor
-from tests.support.coordinator.operators import audit, status_of
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.world import hold_port
+from tests.support.coordinator.audit_log import audit, entries
+from tests.support.coordinator.loopback import hold_port
+from tests.support.coordinator.records import store_cluster
 from tests.support.parity import sample
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.paths import REPOSITORY
@@ -94,12 +92,10 @@ class Shell:
         plugin.chmod(0o755)
 
 
-async def test_certificate_has_the_rights_of_its_groups_until_it_expires(running: Running, tmp_path: Path) -> None:
-    world = running.world
-    await running.bootstrap((HostEntry("cp-1", "control-plane"),))
-    credentials.save(tmp_path / "kfctl.json", credentials.admitted(world.fleet_address, world.operator))
+async def test_certificate_has_the_rights_of_its_groups_until_it_expires(loopback, tmp_path):
+    store_cluster(loopback)
     async with api_server(
-        tmp_path, CURRENT, client_ca=world.coordinator.credentials.ca("kubernetes").certificate
+        tmp_path, CURRENT, client_ca=loopback.coordinator.credentials.ca("kubernetes").certificate
     ) as api:
         shell = Shell(tmp_path, api)
         here = f"--server {api.url} --certificate-authority ca.crt"
@@ -119,7 +115,9 @@ async def test_certificate_has_the_rights_of_its_groups_until_it_expires(running
         await eventually(lambda: shell.run(alice, "Forbidden"))
 
         await shell.run("kfctl kubeconfig --output-file alice.conf", "cannot overwrite")
-    entry = [each for each in await audit(world) if each.action == "IssueKubeconfig"][1]
+    async with loopback.control() as stub:
+        log = entries(await stub.ReadAudit(ReadAuditRequest()))
+    entry = [each for each in log if each.action == "IssueKubeconfig"][1]
     (zoe,) = yaml.safe_load((tmp_path / "zoe.conf").read_text())["users"]
     issued = identity.load_certificate(base64.b64decode(zoe["user"]["client-certificate-data"]).decode())
     assert (zoe["name"].partition("@")[0], entry.user, entry.outcome) == ("Zoë B", "operator/admin", "succeeded")
@@ -132,31 +130,33 @@ async def test_certificate_has_the_rights_of_its_groups_until_it_expires(running
     }
 
 
-async def test_coordinator_checks_names_and_lifetimes(running: Running) -> None:
-    world, csr = running.world, identity.new_csr(identity.new_key(), "system:admin")
-    await running.bootstrap((HostEntry("cp-1", "control-plane"),))
-    invalid: list[dict[str, Any]] = [{"user": ""}, {"groups": ["a"]}, *({"lifetime_s": s} for s in (-1, math.nan, 4e7))]
-    async with world.control() as stub:
-        for fields in invalid:
-            call = stub.IssueKubeconfig(IssueKubeconfigRequest(csr=csr, **fields))
-            assert await status_of(call) is grpc.StatusCode.INVALID_ARGUMENT, fields
-        await status_of(stub.IssueKubeconfig(IssueKubeconfigRequest(csr=csr, user="eve", groups=["system:masters"])))
-        entry = (await audit(world))[-1]
-        assert (entry.outcome, entry.details) == ("refused", {"subject": "eve", "groups": "system:masters"})
+def test_coordinator_checks_names_and_lifetimes(cluster):
+    csr = identity.new_csr(identity.new_key(), "system:admin")
+    for fields in ({"user": ""}, {"groups": ["a"]}, {"lifetime_s": -1}, {"lifetime_s": math.nan}, {"lifetime_s": 4e7}):
+        with pytest.raises(InvalidInput):
+            cluster.call("IssueKubeconfig", csr=csr, **fields)
+    cluster.wait(1)  # entries with the same time have no order
+    with pytest.raises(Refused):
+        cluster.call("IssueKubeconfig", csr=csr, user="eve", groups=["system:masters"])
+    entry = audit(cluster)[-1]
+    assert (entry.outcome, entry.details) == ("refused", {"subject": "eve", "groups": "system:masters"})
 
-        for fields, name, hours in (
-            ({}, "kubefort:operator:admin:[0-9a-f]{12}", 365 * 24),
-            ({"lifetime_s": 7200}, "kubefort:operator:admin:[0-9a-f]{12}", 2),
-            ({"user": "alice"}, "alice", 8),
-        ):
-            answer = await stub.IssueKubeconfig(IssueKubeconfigRequest(csr=csr, **fields))
-            group, user = identity.subject_names(identity.load_certificate(answer.certificate))
-            assert (group, bool(re.fullmatch(name, user))) == ("", True)
-            assert round((identity.not_after(answer.certificate) - time.time()) / 3600) == hours
+    for fields, name, hours in (
+        ({}, "kubefort:operator:admin:[0-9a-f]{12}", 365 * 24),
+        ({"lifetime_s": 7200}, "kubefort:operator:admin:[0-9a-f]{12}", 2),
+        ({"user": "alice"}, "alice", 8),
+    ):
+        answer = cluster.call("IssueKubeconfig", csr=csr, **fields)
+        group, user = identity.subject_names(identity.load_certificate(answer.certificate))
+        assert (group, bool(re.fullmatch(name, user))) == ("", True)
+        issued_at = datetime.datetime.now(datetime.UTC).timestamp()  # certificates have the real time
+        assert round((identity.not_after(answer.certificate) - issued_at) / 3600) == hours
 
-        (world.coordinator.directory / "pki/cluster/ca.key").write_text("")  # as with an external CA
-        await status_of(stub.IssueKubeconfig(IssueKubeconfigRequest(csr=csr, user="alice")))
-        assert (await audit(world))[-1].outcome == "refused"
+    (cluster.coordinator.directory / "pki/cluster/ca.key").write_text("")  # as with an external CA
+    cluster.wait(1)
+    with pytest.raises(Refused):
+        cluster.call("IssueKubeconfig", csr=csr, user="alice")
+    assert audit(cluster)[-1].outcome == "refused"
 
 
 @contextlib.asynccontextmanager

@@ -6,6 +6,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
+import yaml
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.names import OWN_PROXY, READ_AT_START
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
@@ -14,9 +15,9 @@ from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, 
 from msgspec.structs import replace
 
 from tests.lab.artifacts import CURRENT, OLDEST
-from tests.support.coordinator.admission import case
 from tests.support.parity import sample
 from tests.support.parity.api_server import api_server
+from tests.support.paths import REPOSITORY
 from tests.support.servers.processes import eventually
 
 Object = dict[str, Any]
@@ -65,7 +66,10 @@ def with_image_of(live: Object, other: Object) -> Object:
 
 
 EDITS = [
-    ("DaemonSet", case("kube-proxy-parked.patch.yaml")[0]),
+    (
+        "DaemonSet",
+        yaml.safe_load((REPOSITORY / "tests/support/cases/rollouts/kube-proxy-parked.patch.yaml").read_text()),
+    ),
     ("DaemonSet", pod(nodeSelector=None, tolerations=[{"key": "own", "operator": "Exists"}])),
     ("DaemonSet", pod(priorityClassName="system-cluster-critical")),
     ("DaemonSet", pod(volumes=[{"name": "lib-modules", "hostPath": None, "emptyDir": {}}])),
