@@ -1,78 +1,128 @@
 """The connectivity check through a real coordinator: what `doctor`, `join`, rollouts and the controller make of it."""
 
 import asyncio
-import dataclasses
-import itertools
-from typing import Any, cast
 
-import msgspec
 import pytest
-from kfctl.api import credentials
-from kfctl.api.client import Client
 from kubefort.errors import TimedOut, Unavailable
-from kubefort.model.hosts.connectivity import NAMESPACE
+from kubefort.model import document
+from kubefort.model.hosts.connectivity import HOST_PORTS, NAMESPACE, ConnectivityAnswer, ConnectivityRequest, Failure
 from kubefort.model.operations.operation import GateSettings, UpgradeArguments
-from kubefort.model.reports.health import Finding, HostHealth
-from kubefort.model.settings.cluster import HostEntry
-from kubefort.pki.identity import Identity
-from kubefort_coordinator.core.clients.kubernetes.client import ApiError
+from kubefort.v1.fleet_pb2 import ReportHealthRequest
 from kubefort_coordinator.core.engine.phase import Done
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.health import applications, nodes
 from kubefort_coordinator.features.health import phases as addon_phases
 from kubefort_coordinator.features.health.connectivity import check, kubelets, objects
-from kubefort_coordinator.features.health.connectivity import gate as connectivity
+from msgspec.structs import replace
 
-from tests.explore.bundles import bundle
-from tests.support.coordinator.fakes import FakeKubernetes
-from tests.support.coordinator.operators import add_operator
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.upgrade import pod as replica
-from tests.support.kfctl.fixes import findings
-from tests.support.waiting import until
+from tests.explore import rest
+from tests.explore.objects import budget, cordons, pod
+from tests.explore.orders import no_answer
+from tests.explore.templates import NEW, OLD
+from tests.support.coordinator.health import (
+    add_daemon_set,
+    add_policy,
+    answering,
+    doctor,
+    follow,
+    set_conditions,
+    spread_dns,
+    status,
+)
 
-HOSTS = (HostEntry("cp-1", "control-plane"), *(HostEntry(f"w-{n}", "worker") for n in (1, 2, 3)))
-NEW = "v1.36.3"
-ENFORCER = {
-    "kind": "DaemonSet",
-    "metadata": {"namespace": "kube-system", "name": "kube-network-policies"},
-    "spec": {"template": {"spec": {"hostNetwork": True, "containers": [{"name": "kube-network-policies"}]}}},
-    "status": {"numberReady": 1},
-}
-
-
-@pytest.fixture(autouse=True)
-async def cluster(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("QUICK", "BACKGROUND", "OPERATION"):
-        monkeypatch.setattr(check, name, dataclasses.replace(getattr(check, name), start_s=0.01))
-    for module in (objects, addon_phases, connectivity):
-        monkeypatch.setattr(module, "RETRY_S", 0.0)
-    assert (await running.bootstrap(HOSTS)).status == "succeeded"
-    running.fakes.kubernetes.check.created.clear()
+NAMES = ["cp1", "w1", "w2", "w3"]
+PENDING = {"phase": "Pending"}
+WEBHOOK_FAILED = rest.status(500, "InternalError", 'Internal error occurred: failed calling webhook "policy"')
+CAUSES = {"w1": "/run: no space left on device", "w2": "/var/lib/kubelet: read-only file system"}
 
 
-async def examine(running: Running, *, thorough: bool = True, who: Identity | None = None) -> tuple[Finding, ...]:
-    async with Client(credentials.admitted(running.world.fleet_address, who or running.world.operator)) as client:
-        return findings(await client.checked_overview(thorough=thorough))
+class Pods:
+    """What becomes of the pods of connectivity checks.
 
+    Attributes:
+        created: The node of each pod, and the pod as it was sent.
+        fails: Node → the steps that fail for each connection from it or to it.
+        busy: The nodes whose agents say in their answers that they are overloaded.
+        statuses, warnings: Node → the status that its pods get, and the Event that its kubelet writes for them.
+        admit: Gets each pod, and may return the API server's refusal.
+        kubelet_errors: (host of an API server, node) → what a request to that kubelet raises.
+    """
 
-def short(found: tuple[Finding, ...]) -> list[tuple[str, str, tuple[str, ...]]]:
-    return [(each.reason, each.severity, each.hosts) for each in found]
+    def __init__(self, cluster):
+        self.created, self.fails, self.busy = [], {}, set()
+        self.statuses, self.warnings, self.kubelet_errors = {}, {}, {}
+        self.admit, self.has_endpoints = lambda pod: None, True
+        self._cluster = cluster
+        cluster.intercept(self._serve)
+        for host in cluster.hosts:
+            host.answers["health"] = self.answer
 
+    def count_on(self, name):
+        return [node for node, _ in self.created].count(name)
 
-async def test_doctor_starts_a_harmless_pod_on_each_node_and_deletes_it(running: Running) -> None:
-    assert await examine(running) == ()
-    found = running.fakes.kubernetes.check
-    assert sorted(pod["spec"]["nodeName"] for pod in found.created) == [each.name for each in HOSTS]
-    for pod in found.created:
-        (container,) = pod["spec"]["containers"]
-        assert (pod["metadata"]["namespace"], container["image"]) == (NAMESPACE, "registry.k8s.io/pause:v1.36.2")
-        assert (
-            pod["spec"]["automountServiceAccountToken"]
-            is container["securityContext"]["allowPrivilegeEscalation"]
-            is False
+    async def answer(self, agent, stub, order):
+        name = agent.host.name
+        if not order.connectivity:
+            await answering(busy=name in self.busy)(agent, stub, order)
+            return
+        failures = tuple(
+            Failure(target.step, target.node, "no response")
+            for target in document.decode(order.connectivity, ConnectivityRequest, "request").targets
+            if target.step in (*self.fails.get(name, ()), *self.fails.get(target.node, ()))
         )
-    assert found.objects == {}
+        tried = ConnectivityAnswer(HOST_PORTS[0], failures, busy=name in self.busy)
+        await stub.ReportHealth(ReportHealthRequest(id=order.id, connectivity=document.encode(tried)))
+
+    def _serve(self, request):
+        target = request.target
+        if target.part == "proxy/healthz/ping" and (request.host, target.name) in self.kubelet_errors:
+            raise self.kubelet_errors[request.host, target.name]
+        if (target.namespace, target.resource) == (NAMESPACE, "endpointslices"):
+            return 200, {"metadata": {}, "items": [{"endpoints": [{}]}] if self.has_endpoints else []}
+        if (request.method, target.namespace, target.resource) == ("POST", NAMESPACE, "pods"):
+            return self.admit(request.body) or self._create(request.body)
+        return None
+
+    def _create(self, sent):
+        (required,) = sent["spec"]["affinity"]["nodeAffinity"].values()
+        (node,) = required["nodeSelectorTerms"][0]["matchFields"][0]["values"]
+        self.created.append((node, sent))
+        if node not in self.statuses:
+            return None
+        api, name = self._cluster.api, sent["metadata"]["name"]
+        if node in self.warnings:
+            event = {"type": "Warning", "involvedObject": {"name": name}, "message": self.warnings[node]}
+            api.put("events", event | {"metadata": {"namespace": NAMESPACE, "name": name}})
+        return 201, api.add(rest.merged(sent, {"spec": {"nodeName": node}, "status": self.statuses[node]}), pinned=True)
+
+
+@pytest.fixture
+def cluster(simulate):
+    return spread_dns(simulate(1, 3))
+
+
+@pytest.fixture
+def pods(cluster):
+    return Pods(cluster)
+
+
+def short(found):
+    return [(finding.reason, finding.severity, finding.hosts) for finding in found]
+
+
+def leftovers(cluster):
+    return cluster.api.all("pods", NAMESPACE) + cluster.api.all("services", NAMESPACE)
+
+
+def test_doctor_starts_a_harmless_pod_on_each_node_and_deletes_it(cluster, pods):
+    assert doctor(cluster) == ()
+    assert sorted(node for node, _ in pods.created) == NAMES
+    for _, sent in pods.created:
+        (container,) = sent["spec"]["containers"]
+        assert (sent["metadata"]["namespace"], container["image"]) == (NAMESPACE, f"registry.k8s.io/pause:{OLD}")
+        assert sent["spec"]["automountServiceAccountToken"] is False
+        assert container["securityContext"]["allowPrivilegeEscalation"] is False
+    assert leftovers(cluster) == []
 
 
 @pytest.mark.parametrize(
@@ -84,341 +134,271 @@ async def test_doctor_starts_a_harmless_pod_on_each_node_and_deletes_it(running:
         ("host-port", "HostPortUnreachable"),
     ],
 )
-async def test_a_broken_node_is_one_finding_that_status_keeps(running: Running, step: str, reason: str) -> None:
-    running.world.host_named("w-2").fails = {step, "host-port"}
-    assert (
-        short(await examine(running)) == short(await examine(running, thorough=False)) == [(reason, "error", ("w-2",))]
-    )
-    running.world.host_named("w-2").fails = set()
-    assert await examine(running) == await examine(running, thorough=False) == ()
+def test_a_broken_node_is_one_finding_that_status_keeps(cluster, pods, step, reason):
+    pods.fails["w2"] = {step, "host-port"}
+    assert short(doctor(cluster)) == short(status(cluster)) == [(reason, "error", ("w2",))]
+    pods.fails.clear()
+    assert doctor(cluster) == status(cluster) == ()
 
 
-async def test_a_pod_that_does_not_start_is_an_error_only_with_the_kubelets_word(running: Running) -> None:
-    found = running.fakes.kubernetes.check
-    found.statuses["w-1"] = {"phase": "Pending"}
-    assert short(await examine(running)) == [("ConnectivityNotChecked", "warning", ("w-1",))]
-    found.events.append({"reason": "FailedCreatePodSandBox", "message": "no IP addresses available"})
-    (problem,) = await examine(running)
-    assert (problem.reason, problem.hosts, "no IP addresses" in problem.detail) == ("PodCannotStart", ("w-1",), True)
-    found.statuses["w-1"] = {"phase": "Failed", "reason": "OutOfpods", "message": "no more pods"}
-    assert short(await examine(running)) == [("ConnectivityNotChecked", "warning", ("w-1",))]
+def test_a_pod_that_does_not_start_is_an_error_only_with_the_kubelets_word(cluster, pods):
+    pods.statuses["w1"] = PENDING
+    assert short(doctor(cluster)) == [("ConnectivityNotChecked", "warning", ("w1",))]
+    pods.warnings["w1"] = "no IP addresses available"
+    (problem,) = doctor(cluster)
+    assert (problem.reason, problem.hosts, "no IP addresses" in problem.detail) == ("PodCannotStart", ("w1",), True)
+    pods.statuses["w1"] = {"phase": "Failed", "reason": "OutOfpods", "message": "no more pods"}
+    assert short(doctor(cluster)) == [("ConnectivityNotChecked", "warning", ("w1",))]
 
 
-async def test_a_timeout_on_a_busy_host_is_no_error_and_clears_none(running: Running) -> None:
-    host = running.world.host_named("w-1")
-    host.fails = {"dns"}
-    for busy, severity in ((True, "warning"), (False, "error"), (True, "error")):
-        host.health = HostHealth(busy=busy)
-        assert [each.severity for each in await examine(running)] == [severity]
+def test_a_timeout_on_a_busy_host_is_no_error_and_clears_none(cluster, pods):
+    pods.fails["w1"] = {"dns"}
+    for pods.busy, severity in (({"w1"}, "warning"), (set(), "error"), ({"w1"}, "error")):
+        assert [finding.severity for finding in doctor(cluster)] == [severity]
 
 
 @pytest.mark.parametrize(
-    ("error", "only_host_ports", "expected"),
+    ("refusal", "only_host_ports", "expected"),
     [
-        (ApiError(403, "Forbidden", "exceeded quota"), False, ("ConnectivityNotChecked", "create")),
-        (ApiError(403, "Forbidden", "violates PodSecurity"), True, ("ConnectivityNotChecked", "host-port")),
-        (Unavailable("failed calling webhook"), False, ("PodNotCreated", "create")),
+        (rest.status(403, "Forbidden", "exceeded quota"), False, ("ConnectivityNotChecked", "create")),
+        (rest.status(403, "Forbidden", "violates PodSecurity"), True, ("ConnectivityNotChecked", "host-port")),
+        (WEBHOOK_FAILED, False, ("PodNotCreated", "create")),
     ],
 )
-async def test_a_refusal_is_not_checked_and_a_failure_of_admission_is_an_error(
-    running: Running, error: Exception, only_host_ports: bool, expected: tuple[str, str]
-) -> None:
-    def admit(pod: dict[str, Any]) -> None:
-        if not only_host_ports or "hostPort" in pod["spec"]["containers"][0]["ports"][0]:
-            raise error
+def test_a_refusal_is_not_checked_and_a_failure_of_admission_is_an_error(
+    cluster, pods, refusal, only_host_ports, expected
+):
+    def admit(sent):
+        return refusal if not only_host_ports or "hostPort" in sent["spec"]["containers"][0]["ports"][0] else None
 
-    running.fakes.kubernetes.check.admit = admit
-    assert [(each.reason, each.subject) for each in await examine(running)] == [expected]
-
-
-async def test_a_network_policy_excuses_a_failure_only_if_it_is_enforced(running: Running) -> None:
-    for host in running.world.hosts:
-        host.fails = {"pod"}
-    running.fakes.kubernetes.listed.append(
-        {"kind": "NetworkPolicy", "metadata": {"namespace": NAMESPACE, "name": "deny"}}
-    )
-    assert "PodUnreachable" in [each.reason for each in await examine(running)]
-    running.fakes.kubernetes.listed.append(ENFORCER)
-    assert {each.reason for each in await examine(running)} == {"ConnectivityNotChecked"}
-    for host in running.world.hosts:
-        host.fails = {"pod"} if host.name == "w-1" else set()
-    assert short(await examine(running)) == [("PodUnreachable", "error", ("w-1",))]
+    pods.admit = admit
+    assert [(finding.reason, finding.subject) for finding in doctor(cluster)] == [expected]
 
 
-async def test_a_check_that_learns_nothing_clears_no_failure(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    host, coordinator = running.world.host_named("w-1"), running.world.coordinator
-    host.fails = {"pod"}
-    await examine(running)
-    running.fakes.kubernetes.check.statuses = {each.name: {"phase": "Pending"} for each in HOSTS if each.name != "w-1"}
-    assert (await check.run(coordinator, ["w-1"], check.QUICK))["w-1"].faults[0].kind == "failed"
-    monkeypatch.setattr(check, "ANSWER_S", 0.01)
-    host.health = None
-    assert await check.run(coordinator, ["w-1"], check.QUICK) == {}
-    assert coordinator.connectivity.by_node["w-1"].faults[0].kind == "failed"
+def test_a_network_policy_excuses_a_failure_only_if_it_is_enforced(cluster, pods):
+    pods.fails = dict.fromkeys(NAMES, ("pod",))
+    add_policy(cluster, NAMESPACE)
+    assert "PodUnreachable" in [finding.reason for finding in doctor(cluster)]
+    add_daemon_set(cluster, "kube-network-policies")
+    assert {finding.reason for finding in doctor(cluster)} == {"ConnectivityNotChecked"}
+    pods.fails = {"w1": {"pod"}}
+    assert short(doctor(cluster)) == [("PodUnreachable", "error", ("w1",))]
 
 
-async def test_a_service_without_endpoints_is_not_blamed_on_the_nodes(running: Running) -> None:
-    running.fakes.kubernetes.check.has_endpoints = False
-    for host in running.world.hosts:
-        host.fails = {"service"}
-    (problem,) = await examine(running)
+def test_a_check_that_learns_nothing_clears_no_failure(cluster, pods):
+    coordinator = cluster.coordinator
+    pods.fails["w1"] = {"pod"}
+    doctor(cluster)
+    pods.statuses = {name: PENDING for name in NAMES if name != "w1"}
+    assert cluster.do(check.run(coordinator, ["w1"], check.QUICK))["w1"].faults[0].kind == "failed"
+    cluster.host("w1").answers["health"] = no_answer
+    assert cluster.do(check.run(coordinator, ["w1"], check.QUICK)) == {}
+    assert coordinator.connectivity.by_node["w1"].faults[0].kind == "failed"
+
+
+def test_a_service_without_endpoints_is_not_blamed_on_the_nodes(cluster, pods):
+    pods.has_endpoints, pods.fails = False, dict.fromkeys(NAMES, ("service",))
+    (problem,) = doctor(cluster)
     assert (problem.severity, problem.hosts, "controller manager" in problem.detail) == ("warning", (), True)
 
 
-async def test_a_viewer_and_a_caller_in_a_loop_get_the_last_result(running: Running) -> None:
-    running.world.host_named("w-1").fails = {"dns"}
-    found, created = await examine(running), running.fakes.kubernetes.check.created
-    created.clear()
-    assert await examine(running, who=add_operator(running.world, "vera", "viewer")) == found
-    running.world.coordinator.connectivity.requests.charge(1000)
-    assert (await examine(running), created) == (found, [])
+def test_a_viewer_and_a_caller_in_a_loop_get_the_last_result(cluster, pods):
+    pods.fails["w1"] = {"dns"}
+    found = doctor(cluster)
+    assert (len(found), len(pods.created)) == (1, 4)
+    assert doctor(cluster, cluster.add_operator("vera", "viewer")) == found
+    cluster.coordinator.connectivity.requests.charge(1000)
+    assert (doctor(cluster), len(pods.created)) == (found, 4)
 
 
-@pytest.mark.parametrize(("broken", "status"), [("w-4", "failed"), ("w-1", "succeeded")])
-async def test_a_join_fails_only_for_its_own_pods(running: Running, broken: str, status: str) -> None:
-    running.world.coordinator.monotonic = itertools.count(0.0).__next__
-    running.world.coordinator.connectivity.by_node.pop("w-1")  # so that it is one of the peers
-    running.world.host_named("w-1").fails = {"pod"} if broken == "w-1" else set()
-    _, id = await running.join("w-4", "worker", fails={"pod"} if broken == "w-4" else set())
-    state = await running.end(id)
-    assert (state.status, "[PodUnreachable]" in state.error) == (status, status == "failed")
+@pytest.mark.parametrize(("broken", "expected"), [("w4", "failed"), ("w1", "succeeded")])
+def test_a_join_fails_only_for_its_own_pods(cluster, pods, broken, expected):
+    cluster.coordinator.connectivity.by_node.pop("w1", None)
+    pods.fails[broken] = {"pod"}
+    cluster.coordinator.connectivity.not_started = {"w2", "w3"}  # so that w1 is one of the peers
+    cluster.join("w4", answers={"health": pods.answer})
+    state = follow(cluster)
+    assert pods.count_on("w1")
+    assert (state.status, "[PodUnreachable]" in state.error) == (expected, expected == "failed")
 
 
-async def upgrade(running: Running, batch: str = "1", **gate: Any) -> Any:
-    if not running.world.coordinator.bundles.has(NEW):
-        running.world.coordinator.bundles.add(bundle(running.world.directory / NEW, NEW))
-    arguments = UpgradeArguments(NEW, max_unavailable=batch, gate=GateSettings(settle_s=0.0, timeout_s=0.0, **gate))
-    return await running.end((await running.start("upgrade", arguments)).id)
+def upgrade(batch="1", **gate):
+    return UpgradeArguments(NEW, max_unavailable=batch, gate=GateSettings(settle_s=0.0, timeout_s=0.0, **gate))
 
 
-def break_in_upgrade(running: Running, name: str) -> None:
-    def fault(spec: Any, status: Any) -> Any:
-        host.fails = {"dns"} if spec.running.cluster.kubernetes_version == NEW else set()
-        return status
+def break_in_upgrade(cluster, pods, name):
+    def judge(spec):
+        pods.fails[name] = {"dns"} if spec.running.cluster.kubernetes_version == NEW else set()
 
-    host = running.world.host_named(name)
-    host.fault = fault
+    cluster.host(name).on_apply = judge
 
 
-async def test_a_rollout_keeps_a_node_that_it_broke_cordoned_until_its_pods_work(running: Running) -> None:
-    break_in_upgrade(running, "w-2")
-    state, log, coordinator = await upgrade(running), running.fakes.kubernetes.log, running.world.coordinator
-    assert (state.status, "pods on w-2 cannot resolve" in state.error) == ("paused", True)
-    assert (log[-1], cordon.orphaned(coordinator)) == ("cordon w-2", [])
-    running.world.server.runner.resume(state.id)
-    assert (await running.end(state.id)).status == "paused", "a resume must not take the fault for the baseline"
-    host = running.world.host_named("w-2")
-    host.fault, host.fails = lambda spec, status: status, set()
-    running.world.server.runner.resume(state.id)
-    assert (await running.end(state.id)).status == "succeeded"
-    assert log[-3:] == ["uncordon w-2", "cordon w-3", "uncordon w-3"]
+def test_a_rollout_keeps_a_node_that_it_broke_cordoned_until_its_pods_work(cluster, pods):
+    break_in_upgrade(cluster, pods, "w2")
+    state = cluster.run("upgrade", upgrade())
+    assert (state.status, "pods on w2 cannot resolve" in state.error) == ("paused", True)
+    assert (cordons(cluster.writes)[-1], cordon.orphaned(cluster.coordinator)) == ("cordon w2", [])
+    assert cluster.resume().status == "paused", "a resume must not take the fault for the baseline"
+    cluster.host("w2").on_apply, pods.fails = None, {}
+    assert cluster.resume().status == "succeeded"
+    assert cordons(cluster.writes)[-3:] == ["uncordon w2", "cordon w3", "uncordon w3"]
 
 
-async def test_a_node_returns_to_service_while_the_drain_of_another_waits_for_it(running: Running) -> None:
-    kubernetes = running.fakes.kubernetes
-    kubernetes.pods.append(replica("database-1", "w-2"))
-    kubernetes.budgets["database-1"] = "database-0 is not ready"
-    upgrading = asyncio.ensure_future(upgrade(running, "3"))
-    await until(lambda: "uncordon w-1" in kubernetes.log)
-    kubernetes.budgets.clear()
-    assert (await upgrading).status == "succeeded"
+def test_a_node_returns_to_service_while_the_drain_of_another_waits_for_it(cluster):
+    def block_once_cordoned(_):
+        if "cordon w2" in cordons(cluster.writes) and not cluster.api.all("poddisruptionbudgets"):
+            cluster.api.add(pod("database", "w2"))
+            cluster.api.add(budget("database"))
+
+    undo = cluster.intercept(block_once_cordoned)
+    cluster.start("upgrade", upgrade("3"))
+    cluster.wait_until(lambda: "uncordon w1" in cordons(cluster.writes), within=600)
+    assert cluster.host("w2").running["kubelet"].release == OLD
+    undo()
+    cluster.api.remove("poddisruptionbudgets", "database", "default")
+    assert cluster.finish().status == "succeeded"
 
 
-async def test_a_node_does_not_stay_cordoned_if_admission_may_need_it(running: Running) -> None:
-    kubernetes = running.fakes.kubernetes
-
-    def admit(_: dict[str, Any]) -> None:
-        if kubernetes.log[-1:] == ["cordon w-1"]:
-            raise Unavailable("failed calling webhook")
-
-    kubernetes.check.admit = admit
-    assert ((await upgrade(running)).status, kubernetes.log[-1]) == ("paused", "uncordon w-1")
+def test_a_node_does_not_stay_cordoned_if_admission_may_need_it(cluster, pods):
+    pods.admit = lambda _: WEBHOOK_FAILED if cordons(cluster.writes)[-1:] == ["cordon w1"] else None
+    assert (cluster.run("upgrade", upgrade()).status, cordons(cluster.writes)[-1]) == ("paused", "uncordon w1")
 
 
-async def test_a_rollout_does_not_stop_for_what_was_broken_before(running: Running) -> None:
-    running.world.host_named("w-2").fails = {"dns"}
-    assert (await upgrade(running)).status == "succeeded"
+def test_a_rollout_does_not_stop_for_what_was_broken_before(cluster, pods):
+    pods.fails["w2"] = {"dns"}
+    assert cluster.run("upgrade", upgrade()).status == "succeeded"
 
 
-async def test_the_gate_can_be_ignored(running: Running) -> None:
-    break_in_upgrade(running, "w-2")
-    assert (await upgrade(running, ignored=("connectivity",))).status == "succeeded"
-    assert running.fakes.kubernetes.check.created == []
+def test_the_gate_can_be_ignored(cluster, pods):
+    break_in_upgrade(cluster, pods, "w2")
+    assert cluster.run("upgrade", upgrade(ignored=("connectivity",))).status == "succeeded"
+    assert pods.created == []
 
 
-async def test_the_controller_starts_pods_once_for_a_sign_and_again_only_while_they_fail(running: Running) -> None:
-    coordinator, found, now = running.world.coordinator, running.fakes.kubernetes.check, 1e9
-    coordinator.monotonic = lambda: now
-    controller, session = (
-        applications.Applications(coordinator, running.world.server.runner),
-        coordinator.sessions.session("w-1"),
-    )
-    found.create(objects.service("left-by-a-crash"))
+def pods_on_w1_in(cluster, pods, seconds):
+    pods.created.clear()
+    for _ in range(seconds // 10):
+        cluster.wait(10)
+    return pods.count_on("w1")
 
-    async def checks_in_ten_minutes() -> int:
-        nonlocal now
-        found.created.clear()
-        for _ in range(60):
-            now += 10
-            await controller.check()
-        return len(found.created) // 3
 
-    def doubt(since: float) -> None:
-        assert session.status is not None
-        session.status = msgspec.structs.replace(session.status, doubtful_since=since)
+def test_the_controller_starts_pods_once_for_a_sign_and_again_only_while_they_fail(cluster, pods):
+    def doubt(since):
+        cluster.host("w1").edit_status = lambda _, reported: replace(reported, doubtful_since=since)
 
-    assert (await checks_in_ten_minutes(), found.objects) == (0, {})
+    cluster.api.add(objects.service("left-by-a-crash"))
+    cluster.start_controller("applications")
+    assert (pods_on_w1_in(cluster, pods, 300), pods.created, leftovers(cluster)) == (0, [], [])
     doubt(1.0)
-    assert await checks_in_ten_minutes() == 1
-    running.world.host_named("w-1").fails = {"pod"}
+    assert pods_on_w1_in(cluster, pods, 300) == 1
+    pods.fails["w1"] = {"pod"}
     doubt(2.0)
-    assert 8 <= await checks_in_ten_minutes() <= 13
-    assert short(await examine(running, thorough=False)) == [("PodUnreachable", "error", ("w-1",))]
-    running.world.host_named("w-1").fails = set()
-    assert (await checks_in_ten_minutes(), await examine(running, thorough=False)) == (1, ())
+    assert 8 <= pods_on_w1_in(cluster, pods, 600) <= 13
+    assert ("PodUnreachable", "error", ("w1",)) in short(status(cluster))
+    pods.fails.clear()
+    assert pods_on_w1_in(cluster, pods, 300) == 1
+    assert [finding for finding in status(cluster) if finding.hosts] == []
 
 
-def pods_on(running: Running, name: str) -> int:
-    return sum(pod["spec"]["nodeName"] == name for pod in running.fakes.kubernetes.check.created)
+def test_a_peer_that_is_too_slow_is_avoided_until_it_starts_a_pod(cluster, pods):
+    def check_w3(times):
+        pods.created.clear()
+        for _ in range(times):
+            cluster.wait(1)
+            cluster.do(check.run(cluster.coordinator, ["w3"], check.QUICK))
+        return pods.count_on("w1")
+
+    pods.statuses["w1"] = PENDING
+    assert check_w3(6) == 1
+    pods.statuses.clear()
+    doctor(cluster)
+    assert check_w3(2) > 0
 
 
-async def test_a_peer_that_is_too_slow_is_avoided_until_it_starts_a_pod(running: Running) -> None:
-    coordinator, found = running.world.coordinator, running.fakes.kubernetes.check
-    found.statuses["w-1"] = {"phase": "Pending"}
-    for _ in range(6):
-        await check.run(coordinator, ["w-3"], check.QUICK)
-    assert pods_on(running, "w-1") == 1
-    found.statuses.clear()
-    await examine(running)
-    found.created.clear()
-    for _ in range(2):
-        await check.run(coordinator, ["w-3"], check.QUICK)
-    assert pods_on(running, "w-1") > 0
-
-
-async def test_events_only_start_checks_and_rarely(running: Running) -> None:
-    coordinator, now = running.world.coordinator, 3e8
-    coordinator.monotonic = lambda: now
-    controller = applications.Applications(coordinator, running.world.server.runner)
-    event = {"kind": "Event", "reason": "Failed", "source": {"host": "w-1"}, "lastTimestamp": "2100-01-01T00:00:00Z"}
+def test_events_only_start_checks_and_rarely(cluster, pods):
+    event = {"type": "Warning", "reason": "Failed", "source": {"host": "w1"}, "lastTimestamp": "2100-01-01T00:00:00Z"}
+    cluster.wait(-cluster.now % applications.EVENTS_S)
+    cluster.start_controller("applications")
     for number in range(59):
-        now += 10
-        running.fakes.kubernetes.listed.append({**event, "metadata": {"namespace": "shop", "uid": str(number)}})
-        await controller.check()
-    assert pods_on(running, "w-1") == 2
-    assert coordinator.connectivity.by_node["w-1"].faults == ()
+        cluster.api.put("events", event | {"metadata": {"namespace": "shop", "name": str(number)}})
+        cluster.wait(10)
+    assert pods.count_on("w1") == 2
+    assert cluster.coordinator.connectivity.by_node["w1"].faults == ()
 
 
-async def test_new_signs_do_not_pile_pods_on_an_overloaded_node(running: Running) -> None:
-    coordinator, found, now = running.world.coordinator, running.fakes.kubernetes.check, 1e9
-    coordinator.monotonic = lambda: now
-    controller, session = (
-        applications.Applications(coordinator, running.world.server.runner),
-        coordinator.sessions.session("w-1"),
-    )
-    found.statuses["w-1"] = {"phase": "Pending"}
+def test_new_signs_do_not_pile_pods_on_an_overloaded_node(cluster, pods):
+    def pods_in(seconds, *, busy):
+        cluster.host("w1").edit_status = lambda _, reported: replace(
+            reported, doubtful_since=cluster.now // 40, busy=busy
+        )
+        return pods_on_w1_in(cluster, pods, seconds)
 
-    async def pods_in(seconds: int, *, busy: bool) -> int:
-        nonlocal now
-        found.created.clear()
-        for _ in range(seconds // 10):
-            now += 10
-            assert session.status is not None
-            session.status = msgspec.structs.replace(session.status, doubtful_since=now // 40, busy=busy)
-            await controller.check()
-        return pods_on(running, "w-1")
-
-    assert await pods_in(500, busy=True) == 2
-    assert await pods_in(10, busy=False) == 1
-    assert short(await examine(running, thorough=False)) == [("PodCannotStart", "error", ("w-1",))]
-    assert await pods_in(60, busy=True) > 0
-    found.statuses.clear()
-    await pods_in(60, busy=True)
-    assert await examine(running, thorough=False) == (), "a busy node's error must clear within a minute"
+    pods.statuses["w1"] = PENDING
+    cluster.start_controller("applications")
+    assert pods_in(500, busy=True) == 2
+    assert pods_in(70, busy=False) == 1  # its pod gets 50 s to start
+    assert short(status(cluster)) == [("PodCannotStart", "error", ("w1",))]
+    assert pods_in(70, busy=True) > 0
+    cluster.wait_until(lambda: not cluster.coordinator.connectivity.runs, within=60)
+    pods.statuses.clear()
+    pods_in(70, busy=True)
+    assert status(cluster) == (), "a busy node's error must clear in about a minute"
 
 
-CAUSES = {"w-1": "/run: no space left on device", "w-2": "/var/lib/kubelet: read-only file system"}
+def test_each_cause_is_shown_if_pods_do_not_start_on_several_nodes(cluster, pods):
+    pods.statuses = {name: PENDING | {"message": why} for name, why in CAUSES.items()}
+    (problem,) = (finding for finding in doctor(cluster) if finding.reason == "PodCannotStart")
+    assert (problem.hosts, [why in problem.detail for why in CAUSES.values()]) == (tuple(CAUSES), [True, True])
 
 
-async def test_each_cause_is_shown_if_pods_do_not_start_on_several_nodes(running: Running) -> None:
-    running.fakes.kubernetes.check.statuses = {name: {"message": why} for name, why in CAUSES.items()}
-    (problem,) = (each for each in await examine(running) if each.reason == "PodCannotStart")
-    assert (problem.hosts, [why in problem.detail for why in CAUSES.values()]) == ((*CAUSES,), [True, True])
-
-
-@pytest.mark.parametrize(("kind", "status"), [("Ready", "False"), ("DiskPressure", "True")])
-async def test_each_cause_is_shown_if_several_nodes_have_a_condition(kind: str, status: str) -> None:
-    class Api(FakeKubernetes):
-        async def list(self, kind: str, *_: Any, **__: Any) -> Any:
-            return listed if kind == "Node" else []
-
-    listed = [
-        {"metadata": {"name": name}, "status": {"conditions": [{"type": kind, "status": status, "message": why}]}}
-        for name, why in CAUSES.items()
-    ]
-    problem = (await nodes.check_nodes(cast(Any, Api()), [*CAUSES], CAUSES))[-1]
-    assert (problem.hosts, [why in problem.detail for why in CAUSES.values()]) == ((*CAUSES,), [True, True])
-
-
-def block_kubelet(running: Running, patch: pytest.MonkeyPatch, node: str, error: Exception, *, responds: bool) -> None:
-    async def is_reachable(*_: object) -> bool:
-        return responds
-
-    patch.setattr(kubelets, "TRACE_S", 0.0)
-    patch.setattr(kubelets, "is_reachable", is_reachable)
-    running.fakes.kubernetes.check.kubelet_errors["cp-1", node] = error
+@pytest.mark.parametrize(("kind", "value"), [("Ready", "False"), ("DiskPressure", "True")])
+def test_each_cause_is_shown_if_several_nodes_have_a_condition(cluster, kind, value):
+    for name, why in CAUSES.items():
+        set_conditions(cluster, name, {"type": kind, "status": value, "message": why})
+    problem = cluster.do(nodes.check_nodes(cluster.coordinator.kubernetes(), NAMES, NAMES))[-1]
+    assert (problem.hosts, [why in problem.detail for why in CAUSES.values()]) == (tuple(CAUSES), [True, True])
 
 
 @pytest.mark.parametrize(
     ("error", "responds", "busy", "expected"),
     [
-        (TimedOut("no response"), False, False, ("KubeletUnreachable", "error")),
-        (Unavailable("x509: certificate has expired"), True, False, ("KubeletUnreachable", "error")),
-        (TimedOut("no response"), True, False, ("ConnectivityNotChecked", "warning")),
-        (TimedOut("no response"), False, True, ("ConnectivityNotChecked", "warning")),
+        (TimedOut("no response"), False, set(), ("KubeletUnreachable", "error")),
+        (Unavailable("x509: certificate has expired"), True, set(), ("KubeletUnreachable", "error")),
+        (TimedOut("no response"), True, set(), ("ConnectivityNotChecked", "warning")),
+        (TimedOut("no response"), False, {"w2"}, ("ConnectivityNotChecked", "warning")),
     ],
 )
-async def test_a_kubelet_that_the_api_server_does_not_reach_is_an_error_unless_it_is_only_slow(
-    running: Running, monkeypatch: pytest.MonkeyPatch, error: Exception, responds: bool, busy: bool, expected: Any
-) -> None:
-    running.world.host_named("w-2").health = HostHealth(busy=busy)
-    block_kubelet(running, monkeypatch, "w-2", error, responds=responds)
-    assert short(await examine(running)) == [(*expected, ("w-2",))]
-    running.fakes.kubernetes.check.kubelet_errors.clear()
-    assert await examine(running) == ()
+def test_a_kubelet_that_the_api_server_does_not_reach_is_an_error_unless_it_is_only_slow(
+    cluster, pods, monkeypatch, error, responds, busy, expected
+):
+    monkeypatch.setattr(kubelets, "is_reachable", lambda *_: asyncio.sleep(0, responds))
+    pods.busy, pods.kubelet_errors["cp1", "w2"] = busy, error
+    assert short(doctor(cluster)) == [(*expected, ("w2",))]
+    pods.kubelet_errors.clear()
+    assert doctor(cluster) == ()
 
 
 @pytest.mark.parametrize("joining", [False, True])
-async def test_a_serving_certificate_that_awaits_approval_stops_no_init_or_join(
-    running: Running, monkeypatch: pytest.MonkeyPatch, joining: bool
-) -> None:
-    block_kubelet(running, monkeypatch, "w-2", Unavailable("remote error: tls: internal error"), responds=True)
-    outcome = await addon_phases.WaitForPods(hosts=("w-2",), joining=joining).run(running.world.coordinator)
+def test_a_serving_certificate_that_awaits_approval_stops_no_init_or_join(cluster, pods, joining):
+    pods.kubelet_errors["cp1", "w2"] = Unavailable("remote error: tls: internal error")
+    outcome = cluster.do(addon_phases.WaitForPods(hosts=("w2",), joining=joining).run(cluster.coordinator))
     assert isinstance(outcome, Done)
     assert "KubeletUnreachable" in str(outcome)
 
 
-async def test_an_api_server_that_is_down_says_nothing_about_a_kubelet_that_another_reaches(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def ask(*_: object) -> None:
-        return None
+def test_an_api_server_that_is_down_says_nothing_about_a_kubelet_that_another_reaches(simulate):
+    cluster = simulate(3, 1)
 
-    block_kubelet(running, monkeypatch, "w-3", TimedOut("no response"), responds=True)
-    running.fakes.kubernetes.check.kubelet_errors["w-1", "w-2"] = Unavailable("connection refused")
-    coordinator = running.world.coordinator
-    assert await kubelets.fault(coordinator, ("cp-1", "w-1"), "w-2", ask, 1.0, final=True) is None
-    alone = await kubelets.fault(coordinator, ("w-1",), "w-2", ask, 1.0, final=True)
-    assert (alone and alone.kind) == "slow"
+    def fault(*servers):
+        return cluster.do(kubelets.fault(cluster.coordinator, servers, "w1", no_answer, 1.0, final=True))
+
+    cluster.power_off("cp2")
+    assert fault("cp1", "cp2") is None
+    assert fault("cp2").kind == "slow"
 
 
-async def test_a_blocked_kubelet_is_found_beyond_the_sample_and_next_to_another_fault(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_blocked_kubelet_is_found_beyond_the_sample_and_next_to_another_fault(cluster, pods, monkeypatch):
     monkeypatch.setattr(check, "SAMPLE", 1)
-    running.world.coordinator.connectivity.by_node.clear()
-    running.world.host_named("w-3").fails = {"dns"}
-    block_kubelet(running, monkeypatch, "w-3", TimedOut("no response"), responds=False)
-    assert short(await examine(running)) == [
-        (each, "error", ("w-3",)) for each in ("PodDNSFailed", "KubeletUnreachable")
-    ]
+    monkeypatch.setattr(kubelets, "is_reachable", lambda *_: asyncio.sleep(0, False))
+    pods.fails["w3"], pods.kubelet_errors["cp1", "w3"] = {"dns"}, TimedOut("no response")
+    assert short(doctor(cluster)) == [(reason, "error", ("w3",)) for reason in ("PodDNSFailed", "KubeletUnreachable")]

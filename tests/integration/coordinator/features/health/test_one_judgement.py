@@ -1,38 +1,23 @@
 """`status`, `doctor`, the dashboard, the metrics and the documentation have the same findings."""
 
-import asyncio
 import json
 import re
-import sys
-import time
-from pathlib import Path
-from typing import Any
 
-import pytest
-from kfctl.api import credentials
 from kfctl.dashboard import source, views
 from kubefort.diagnosis.hosts import EXPIRES_SOON_S
 from kubefort.findings import CATALOGUE
 from kubefort.model.operations.operation import OperationState
-from kubefort.model.settings.cluster import HostEntry, VirtualIP
-from kubefort.system.process import run
-from kubefort_coordinator.core.api.fleet_view import FleetView
+from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.features.metrics import collect
 from msgspec.structs import replace
 
-from tests.support.coordinator.running import CONTROL_PLANES, Running
+from tests.explore.simulation import VIP
+from tests.support.coordinator.health import answering
 from tests.support.paths import REPOSITORY
-from tests.support.waiting import until
 
 
-async def kfctl(config: Path, command: str) -> Any:
-    binary = str(Path(sys.executable).with_name("kfctl"))
-    result = await run(binary, "--kfctl-config", str(config), command, "-o", "json", check=False, timeout=120)
-    return json.loads(result.stdout)
-
-
-async def dashboard(config: Path) -> Any:
+async def dashboard(config):
     shared = source.DashboardSource(config)
     try:
         return await views.state(shared, {"view": "findings"})
@@ -40,40 +25,37 @@ async def dashboard(config: Path) -> Any:
         await shared.close()
 
 
-async def test_all_presenters_agree(running: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(source, "PAGE_WAIT_S", 600.0)
-    await running.bootstrap(
-        (*(HostEntry(name, "control-plane") for name in CONTROL_PLANES), HostEntry("w-1", "worker"))
-    )
-    coordinator, config = running.world.coordinator, tmp_path / "kfctl.json"
-    credentials.save(config, credentials.admitted(running.world.fleet_address, running.world.operator))
-    records, cluster = coordinator.records, coordinator.records.require_cluster()
-    records.put_cluster(replace(cluster, cluster=replace(cluster.cluster, vip=VirtualIP("192.0.2.1"))))
-    (created,) = (each for each in records.operations() if each.state.kind == "bootstrap")
-    records.put_operation(replace(created, state=replace(created.state, ended=time.time() - 3600)))
-    records.put_operation(
-        OperationRecord(OperationState("restart-99", "restart", "Restart", "failed", ()), {}, ("w-1",))
-    )
-    coordinator.publisher.update_host("w-1", paused_until=time.time() + 600)
-    view = FleetView(coordinator)
-    await until(lambda: all(row.state != "Converging" for row in view.rows()))  # the hosts take the virtual IP
+def reasons(findings):
+    return {(finding["reason"], finding["severity"]) for finding in findings}
 
-    status, doctor, page = await asyncio.gather(kfctl(config, "status"), kfctl(config, "doctor"), dashboard(config))
-    scrape = b"".join(await collect.fleet(coordinator)).decode()
 
-    def reasons(found: list[dict[str, str]]) -> set[tuple[str, str]]:
-        """Leave out what depends on the load of this machine, or on the date in another process."""
-        late = ("HealthCheckPending", "AgentNotResponding", "HealthUnknown")
-        dated = ("KubernetesOutdated", "EtcdOutdated", "ContainerdOutdated", "RuncOutdated")
-        return {(each["reason"], each["severity"]) for each in found if each["reason"] not in (*late, *dated)}
+def test_all_presenters_agree(simulate):
+    cluster = simulate(3, 1, vip=None)
+    coordinator = cluster.coordinator
+    cluster.wait(3600)  # by now, there should be a snapshot and a backup
+    for host in cluster.hosts:
+        host.edit_status, host.answers["health"] = lambda _, status: replace(status, vip={}), answering(vip={})
+    coordinator.publisher.update_cluster(
+        cluster=replace(coordinator.records.require_cluster().cluster, vip=VirtualIP(VIP))
+    )
+    failed = OperationState("restart-99", "restart", "Restart", "failed", ())
+    coordinator.records.put_operation(OperationRecord(failed, {}, ("w1",)))
+    cluster.wait()
+    coordinator.publisher.update_host("w1", paused_until=cluster.now + 600)
+    cluster.wait()
+
+    status = json.loads(cluster.kfctl("status -o json").stdout)
+    doctor = json.loads(cluster.kfctl_on("coordinator", "doctor -o json").stdout)
+    page = cluster.do(dashboard(cluster.admin_config))
+    scrape = b"".join(cluster.do(collect.fleet(coordinator))).decode()
 
     errors = ("OperationFailed", "VipNotResponding", "VipNotHeld")
     advice = ("SingleCoordinator", "EndpointOnOneHost")
     warnings = ("HostPaused", "SnapshotMissing", "BackupMissing", *advice)
-    expected = {*((each, "error") for each in errors), *((each, "warning") for each in warnings)}
-    assert {*re.findall(r'^kubefort_problem{reason="(\w+)",severity="(\w+)"} 1', scrape, re.MULTILINE)} == expected
+    expected = {(reason, "error") for reason in errors} | {(reason, "warning") for reason in warnings}
+    assert set(re.findall(r'^kubefort_problem{reason="(\w+)",severity="(\w+)"} 1', scrape, re.MULTILINE)) == expected
     assert reasons(doctor) == reasons(page["view"]["findings"]) == expected
-    assert reasons(status["findings"]) == expected - {(each, "warning") for each in advice}
+    assert reasons(status["findings"]) == expected - {(reason, "warning") for reason in advice}
     assert (status["healthy"], page["verdict"]["kind"]) == (False, "unhealthy")
 
 

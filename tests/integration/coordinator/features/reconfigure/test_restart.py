@@ -1,155 +1,137 @@
-"""Rolling restarts, with real streams and fake etcd and API servers."""
+"""Rolling restarts."""
 
-from typing import Any
+import calendar
+import time
 
-import grpc.aio
 import pytest
-from kubefort.errors import Unavailable
-from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.hosts.status import NodeStatus
-from kubefort.model.operations.operation import GateSettings, RestartArguments
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.model.operations.operation import RestartArguments
 from kubefort_coordinator.core.checks import health_gates
 from kubefort_coordinator.core.checks.host_health import not_converged
 
-from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running
+from tests.explore.crashes import Killer
+from tests.support.coordinator.plans import IMPATIENT, QUICK_GATE, at_each_restart, succeeds, waiting_for
+
+CONTROL_PLANES = ("cp1", "cp2", "cp3")
+NOT_READY = {"status": {"conditions": [{"type": "Ready", "status": "False", "message": "PLEG is not healthy"}]}}
 
 
-def restart_times(running: Running, component: str) -> list[str]:
+def restart(component, *hosts, gate=QUICK_GATE, **options):
+    return RestartArguments(component, hosts=hosts, gate=gate, **options)
+
+
+def restart_times(cluster, component):
     """Return the time of the component's restart request in each control-plane host's spec."""
-    return [running.world.coordinator.publisher.spec(name).restarts.get(component, "") for name in CONTROL_PLANES]
+    return [cluster.host(name).spec.restarts.get(component, "") for name in CONTROL_PLANES]
 
 
-async def test_restart_is_rolling_and_repeatable(running: Running) -> None:
-    await running.bootstrap()
-    coordinator = running.world.coordinator
-    order: list[str] = []
-    update = coordinator.publisher.update_host
+def test_restart_is_rolling_and_repeatable(simulate):
+    cluster = simulate(3, 1)
 
-    def spy(name: str, **changes: Any) -> None:
-        if "restarts" in changes:
-            assert all(not_converged(coordinator, other) is None for other in CONTROL_PLANES)
-            order.append(name)
-        update(name, **changes)
+    def unsettled(restarting):
+        others = [name for name in CONTROL_PLANES if name != restarting.name]
+        return restarting.name, [name for name in others if not_converged(cluster.coordinator, name)]
 
-    coordinator.publisher.update_host = spy  # type: ignore[method-assign]
-    running.fakes.etcd.log.clear()
-    first = await running.end(
-        (await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
-    )
-    assert (first.status, first.error) == ("succeeded", "")
-    assert order == [*CONTROL_PLANES]
-    assert running.fakes.etcd.log[0] == "https://192.0.2.2:2380 leads"
-    (requested_at,) = {*restart_times(running, "etcd")}
-    coordinator.clock = lambda: 2e9
-    second = await running.end(
-        (await running.start("restart", RestartArguments("etcd", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
-    )
-    assert (second.status, second.id != first.id) == ("succeeded", True)
-    assert {*restart_times(running, "etcd")} == {"2033-05-18T03:33:20Z"} != {requested_at}
+    order = at_each_restart(cluster, unsettled)
+    first = succeeds(cluster.run("restart", restart("etcd", *CONTROL_PLANES)))
+    assert order == [("cp2", []), ("cp3", []), ("cp1", [])]  # cp1 holds the virtual IP
+    assert cluster.etcd.log == ["cp2 leads"]
+    (requested_at,) = set(restart_times(cluster, "etcd"))
+
+    began = int(cluster.now)
+    assert succeeds(cluster.run("restart", restart("etcd", *CONTROL_PLANES))).id != first.id
+    (requested_again,) = set(restart_times(cluster, "etcd"))
+    assert requested_again != requested_at
+    assert began <= calendar.timegm(time.strptime(requested_again, "%Y-%m-%dT%H:%M:%SZ")) <= cluster.now
+    assert [host.starts["etcd"] for host in cluster.hosts[:3]] == [3, 3, 3]
 
 
-async def test_restart_waits_if_etcd_would_lose_quorum(running: Running) -> None:
-    await running.bootstrap()
-    running.fakes.etcd.sick.add("https://192.0.2.2:2379")
-    runner = running.world.server.runner
-    id = (await running.start("restart", RestartArguments("etcd", hosts=("cp-1",), gate=QUICK_GATE))).id
-    await running.world.until(lambda: "2 are needed" in runner.state(id).phases[1].waiting_for)
-    assert restart_times(running, "etcd") == ["", "", ""]
-    running.fakes.etcd.sick.clear()
-    assert (await running.end(id)).status == "succeeded"
+def test_restart_waits_if_etcd_would_lose_quorum(simulate):
+    cluster = simulate(3, 1)
+    cluster.host("cp2").member.errors = ("corrupt",)
+    cluster.start("restart", restart("etcd", "cp1"))
+    cluster.wait(60)
+    assert "2 are needed" in waiting_for(cluster)
+    assert restart_times(cluster, "etcd") == ["", "", ""]
+    cluster.host("cp2").member.errors = ()
+    succeeds(cluster.finish())
+    assert restart_times(cluster, "etcd")[0]
 
 
-@pytest.mark.parametrize(
-    ("wanted", "words"),
-    [
-        (RestartArguments("kubefort-agent", hosts=("w-1",)), "systemctl restart kubefort-agent"),
-        (RestartArguments("etcd", hosts=("w-1",)), "w-1 does not run etcd"),
-        (RestartArguments("coredns", hosts=("cp-1",)), "cp-1 does not run coredns"),
-        (RestartArguments("kubelet", hosts=("cp-9",)), "there is no host cp-9"),
-        (RestartArguments("coredns"), "coredns"),
-    ],
-)
-async def test_invalid_restarts_are_refused(running: Running, wanted: RestartArguments, words: str) -> None:
-    await running.bootstrap()
-    with pytest.raises(grpc.aio.AioRpcError, match=words):
-        await running.start("restart", wanted)
+def test_invalid_restarts_are_refused(cluster):
+    for wanted, words in (
+        (restart("kubefort-agent", "w1"), "systemctl restart kubefort-agent"),
+        (restart("etcd", "w1"), "w1 does not run etcd"),
+        (restart("coredns", "cp1"), "cp1 does not run coredns"),
+        (restart("kubelet", "cp9"), "there is no host cp9"),
+        (restart("coredns"), "coredns"),
+    ):
+        with pytest.raises(KubefortError, match=words):
+            cluster.start("restart", wanted)
 
 
-async def test_restarting_a_worker_kubelet_needs_no_quorum(running: Running) -> None:
-    await running.bootstrap()
-    running.fakes.etcd.sick.add("https://192.0.2.2:2379")
-    ended = await running.end((await running.start("restart", RestartArguments("kubelet", hosts=("w-1",)))).id)
+def test_restarting_a_worker_kubelet_needs_no_quorum(simulate):
+    cluster = simulate(3, 1)
+    cluster.host("cp2").member.errors = ("corrupt",)
+    ended = succeeds(cluster.run("restart", RestartArguments("kubelet", hosts=("w1",))))
     phases = ["record-health", "record-connectivity", "restart", "check-connectivity", "gate"]
-    assert (ended.status, [phase.name for phase in ended.phases]) == ("succeeded", phases)
+    assert [phase.name for phase in ended.phases] == phases
 
 
-async def test_no_gate_blocks_the_restart_of_a_sick_etcd_member(running: Running) -> None:
-    await running.bootstrap()
-    running.fakes.etcd.sick.add("https://192.0.2.2:2379")
-    running.fakes.kubernetes.not_ready = "the kubelet has stopped posting its status"
-    id = (await running.start("restart", RestartArguments("etcd", hosts=("cp-2",), gate=QUICK_GATE))).id
-    await running.world.until(lambda: restart_times(running, "etcd")[1] != "")
-    running.fakes.etcd.sick.clear()
-    assert (await running.end(id)).status == "succeeded"
+def test_no_gate_blocks_the_restart_of_a_sick_etcd_member(simulate):
+    cluster = simulate(3, 1)
+    cluster.host("cp2").member.errors = ("corrupt",)
+    for node in cluster.api.all("nodes"):
+        cluster.api.pin("nodes", node, NOT_READY)
+    cluster.start("restart", restart("etcd", "cp2"))
+    cluster.wait_until(lambda: restart_times(cluster, "etcd")[1], within=60)
+    cluster.host("cp2").member.errors = ()
+    succeeds(cluster.finish())
 
 
-async def test_one_lost_request_does_not_turn_off_a_gate(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    await running.bootstrap()
-    read, failures = health_gates._unready_nodes, [Unavailable("connection reset")]
+def test_one_lost_request_does_not_turn_off_a_gate(cluster):
+    failures = [Unavailable("connection reset")]
 
-    async def lossy(*arguments: Any) -> Any:
-        if failures:
+    def lose(request):
+        if failures and request.target.resource == "nodes":
             raise failures.pop()
-        return await read(*arguments)
 
-    monkeypatch.setattr(health_gates, "_unready_nodes", lossy)
-    found = await health_gates.measure_problems(running.world.coordinator, ())
+    cluster.intercept(lose)
+    found = cluster.do(health_gates.measure_problems(cluster.coordinator, ()))
     assert (failures, found.unmeasured) == ([], ())
-    failures += [Unavailable("connection refused")] * 3
-    assert (await health_gates.measure_problems(running.world.coordinator, ())).unmeasured == ("nodes",)
+    failures += [Unavailable("connection refused")] * 100
+    assert cluster.do(health_gates.measure_problems(cluster.coordinator, ())).unmeasured == ("nodes",)
 
 
-async def test_workers_restart_in_batches_and_a_failed_gate_stops_the_rest(running: Running) -> None:
-    await running.bootstrap()
-    for name in ("w-2", "w-3"):
-        await running.end((await running.join(name, "worker"))[1])
-    workers, coordinator = ("w-1", "w-2", "w-3"), running.world.coordinator
+def test_workers_restart_in_batches_and_a_failed_gate_stops_the_rest(simulate):
+    cluster = simulate(1, 3)
+    member, workers = cluster.host("cp1").member, ("w1", "w2", "w3")
 
-    def restarted() -> list[bool]:
-        return ["kubelet" in coordinator.records.require_host(name).restarts for name in workers]
+    def restarted():
+        return ["kubelet" in cluster.host(name).applied.restarts for name in workers]
 
-    def break_etcd(spec: NodeSpec, status: NodeStatus) -> NodeStatus:
+    def break_etcd(spec):
         if spec.restarts:
-            running.fakes.etcd.sick.add("https://192.0.2.2:2379")
-        return status
+            member.errors = ("corrupt",)
 
-    running.world.host_named("w-1").fault = break_etcd
-    gate = GateSettings(settle_s=0.0, timeout_s=0.0)
-    id = (await running.start("restart", RestartArguments("kubelet", hosts=workers, max_unavailable="2", gate=gate))).id
-    assert ((await running.end(id)).status, restarted()) == ("paused", [True, True, False])
-    running.world.host_named("w-1").fault = lambda spec, status: status
-    running.fakes.etcd.sick.clear()
-    running.world.server.runner.resume(id)
-    assert ((await running.end(id)).status, restarted()) == ("succeeded", [True, True, True])
+    cluster.host("w1").on_apply = break_etcd
+    state = cluster.run("restart", restart("kubelet", *workers, max_unavailable="2", gate=IMPATIENT))
+    assert (state.status, restarted()) == ("paused", [True, True, False])
+    cluster.host("w1").on_apply, member.errors = None, ()
+    assert (cluster.resume().status, restarted()) == ("succeeded", [True, True, True])
 
 
-@pytest.mark.slow
-async def test_each_host_restarts_once_despite_a_crash_at_every_journal_entry(running: Running) -> None:
-    world, killer = running.world, Killer()
-    await running.bootstrap()
-    await world.stop()
-    world.patch = killer.patch(running.fakes)
-    await world.start()
-    id = (await running.start("restart", RestartArguments("kube-apiserver", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
-    ended = await live_through(world, id)
-    assert (ended.status, ended.error) == ("succeeded", "")
-    assert len({*restart_times(running, "kube-apiserver")}) == 1
-    generations = [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES]
-    again = await running.end(
-        (await running.start("restart", RestartArguments("kube-scheduler", hosts=CONTROL_PLANES, gate=QUICK_GATE))).id
-    )
-    assert again.status == "succeeded"
-    assert [world.coordinator.publisher.spec(name).generation for name in CONTROL_PLANES] == [
-        n + 1 for n in generations
-    ]
+def test_each_host_restarts_once_despite_a_crash_at_every_journal_entry(simulate):
+    cluster = simulate(3, 1)
+    planes, killer = cluster.hosts[:3], Killer(cluster)
+    ended = succeeds(killer.run("restart", restart("kube-apiserver", *CONTROL_PLANES)))
+    assert len(killer.seen) >= 4 * len(ended.phases)
+    assert len(set(restart_times(cluster, "kube-apiserver"))) == 1
+    assert [host.starts["kube-apiserver"] for host in planes] == [2, 2, 2]
+
+
+def test_a_restart_costs_each_host_one_generation(simulate):
+    cluster = simulate(3, 1)
+    generations = [host.spec.generation for host in cluster.hosts[:3]]
+    succeeds(cluster.run("restart", restart("kube-scheduler", *CONTROL_PLANES)))
+    assert [host.spec.generation - 1 for host in cluster.hosts[:3]] == generations

@@ -1,174 +1,142 @@
-"""Changing settings on a running cluster, with real streams and fake etcd and API servers."""
+"""Changing settings on a running cluster."""
 
-from typing import Any
-
-import grpc.aio
 import pytest
+from kubefort.errors import KubefortError
 from kubefort.model.operations.operation import ConfigureArguments, LabelArguments, NodeChange
 from kubefort.model.settings.cluster import ComponentSettings, HostEntry, Taint
 from kubefort.model.versions import NO_BALANCERS, ROLE_KEY
-from kubefort_coordinator.features.reconfigure import load_balancer
 
-from tests.support.coordinator.crash_injection import Killer, live_through
-from tests.support.coordinator.running import CONTROL_PLANES, QUICK_GATE, Running, arguments
+from tests.explore.crashes import Killer
+from tests.explore.endpoints import Endpoints
+from tests.explore.templates import bootstrap_arguments
+from tests.support.coordinator.plans import QUICK_GATE, at_each_restart, succeeds, waiting_for
 
-ALL = (*CONTROL_PLANES, "w-1")
+CONTROL_PLANES = ("cp1", "cp2", "cp3")
 VERBOSE = ComponentSettings(extra_args={"v": "4"})
 
 
-def flags(running: Running, component: str, hosts: tuple[str, ...] = CONTROL_PLANES) -> list[str]:
+def configure(cluster, **changes):
+    return succeeds(cluster.run("configure", ConfigureArguments(gate=QUICK_GATE, **changes)))
+
+
+def flags(cluster, component, hosts=CONTROL_PLANES):
     """Return the value of the component's -v flag in each host's spec."""
-    specs = [running.world.coordinator.publisher.spec(name) for name in hosts]
-    return [spec.cluster.component(component).flag("v") for spec in specs]
+    return [cluster.coordinator.publisher.spec(name).cluster.component(component).flag("v") for name in hosts]
 
 
-async def test_settings_roll_out_host_by_host_and_are_then_recorded(running: Running) -> None:
-    await running.bootstrap()
-    coordinator = running.world.coordinator
-    seen: list[list[str]] = []
-    update = coordinator.publisher.update_host
-
-    def spy(name: str, **changes: Any) -> None:
-        update(name, **changes)
-        if "restarts" in changes:
-            seen.append(flags(running, "kube-apiserver"))
-
-    coordinator.publisher.update_host = spy  # type: ignore[method-assign]
-    wanted = ConfigureArguments(components={"kube-apiserver": VERBOSE}, gate=QUICK_GATE)
-    ended = await running.end((await running.start("configure", wanted)).id)
-    assert (ended.status, ended.error) == ("succeeded", "")
-    assert seen == [["4", "", ""], ["4", "4", ""], ["4", "4", "4"]]
+def test_settings_roll_out_host_by_host_and_are_then_recorded(simulate):
+    cluster = simulate(3, 1)
+    coordinator = cluster.coordinator
+    seen = at_each_restart(cluster, lambda _: flags(cluster, "kube-apiserver"))
+    configure(cluster, components={"kube-apiserver": VERBOSE})
+    assert seen == [["", "4", ""], ["", "4", "4"], ["4", "4", "4"]]  # cp1 holds the virtual IP
     assert coordinator.records.require_cluster().cluster.component("kube-apiserver") == VERBOSE
     assert all(host.settings == {} for host in coordinator.records.hosts())
-    generations = [coordinator.publisher.spec(name).generation for name in ALL]
+    generations = [host.spec.generation for host in cluster.hosts]
     coordinator.publisher.publish()
-    assert [coordinator.publisher.spec(name).generation for name in ALL] == generations
+    assert [coordinator.publisher.generation(host.name) for host in cluster.hosts] == generations
 
 
-async def test_interrupted_change_is_reverted_only_on_affected_hosts(running: Running) -> None:
-    await running.bootstrap()
-    coordinator = running.world.coordinator
-    coordinator.publisher.update_host("cp-2", settings={"etcd": VERBOSE})
-    assert coordinator.publisher.spec("cp-2").cluster.component("etcd").extra_args == {"v": "4"}
-    before = ConfigureArguments(components={"etcd": ComponentSettings()}, gate=QUICK_GATE)
-    assert (await running.end((await running.start("configure", before)).id)).status == "succeeded"
-    assert flags(running, "etcd") == ["", "", ""]
-    assert ["etcd" in coordinator.publisher.spec(name).restarts for name in CONTROL_PLANES] == [False, True, False]
-    assert all(host.settings == {} for host in coordinator.records.hosts())
+def test_interrupted_change_is_reverted_only_on_affected_hosts(simulate):
+    cluster = simulate(3, 1)
+    cluster.coordinator.publisher.update_host("cp2", settings={"etcd": VERBOSE})
+    cluster.wait(10)
+    assert flags(cluster, "etcd") == ["", "4", ""]
+    configure(cluster, components={"etcd": ComponentSettings()})
+    assert flags(cluster, "etcd") == ["", "", ""]
+    assert ["etcd" in cluster.host(name).spec.restarts for name in CONTROL_PLANES] == [False, True, False]
+    assert all(host.settings == {} for host in cluster.coordinator.records.hosts())
 
 
-async def test_kubelet_settings_reach_workers(running: Running) -> None:
-    await running.bootstrap()
-    ended = await running.end(
-        (await running.start("configure", ConfigureArguments(components={"kubelet": VERBOSE}, gate=QUICK_GATE))).id
-    )
-    assert ended.status == "succeeded"
-    assert [phase.host for phase in ended.phases if phase.name == "reconfigure"] == [*ALL]
-    assert flags(running, "kubelet", ALL) == ["4"] * 4
+def test_kubelet_settings_reach_workers(cluster):
+    names = [host.name for host in cluster.hosts]
+    ended = configure(cluster, components={"kubelet": VERBOSE})
+    assert [phase.host for phase in ended.phases if phase.name == "reconfigure"] == names
+    assert flags(cluster, "kubelet", names) == ["4"] * 3
 
 
-async def test_label_and_taint_changes_keep_unmanaged_ones(running: Running) -> None:
-    await running.bootstrap()
-    node = running.fakes.kubernetes.nodes["w-1"]
-    node["metadata"]["labels"] = {"a": "b", "theirs": "1"}
-    node["spec"]["taints"] = [{"key": "theirs", "effect": "NoExecute"}]
-    settings = NodeChange({"a": None, "c": "d"}, (Taint("dedicated", "NoSchedule", "db"),))
-    wanted = ConfigureArguments(nodes={"w-1": settings})
-    assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
-    assert node["metadata"]["labels"] == {"a": None, "c": "d"}  # a merge patch: null removes, other keys are kept
-    assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs", "dedicated"]
-    assert running.world.coordinator.publisher.spec("w-1").node.labels == {"c": "d"}
-    back = ConfigureArguments(nodes={"w-1": NodeChange({"a": "b", "c": None}, untaint=("dedicated:NoSchedule",))})
-    assert (await running.end((await running.start("configure", back)).id)).status == "succeeded"
-    assert [taint["key"] for taint in node["spec"]["taints"]] == ["theirs"]
+def test_label_and_taint_changes_keep_unmanaged_ones(cluster):
+    def on_node():
+        node = cluster.node("w1")
+        labels = {key: value for key, value in node["metadata"]["labels"].items() if "kubernetes.io" not in key}
+        return labels, [taint["key"] for taint in node["spec"]["taints"]]
+
+    configure(cluster, nodes={"w1": NodeChange({"a": "b"})})
+    theirs = {"metadata": {"labels": {"theirs": "1"}}, "spec": {"taints": [{"key": "theirs", "effect": "NoExecute"}]}}
+    cluster.api.patch("nodes", cluster.node("w1"), theirs)
+    configure(cluster, nodes={"w1": NodeChange({"a": None, "c": "d"}, (Taint("dedicated", "NoSchedule", "db"),))})
+    assert on_node() == ({"theirs": "1", "c": "d"}, ["theirs", "dedicated"])
+    assert cluster.host("w1").spec.node.labels == {"c": "d"}
+    configure(cluster, nodes={"w1": NodeChange({"a": "b", "c": None}, untaint=("dedicated:NoSchedule",))})
+    assert on_node() == ({"theirs": "1", "a": "b"}, ["theirs"])
 
 
-async def test_operation_waits_until_new_sans_are_served(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    checked: list[tuple[str, str]] = []
+def test_operation_waits_until_new_sans_are_served(simulate, monkeypatch):
+    cluster = simulate(3, 1)
+    endpoints = Endpoints(cluster)
+    with monkeypatch.context() as old_certificate:
+        old_certificate.setattr(endpoints, "serves", lambda address, *_: address != "192.0.2.3")
+        cluster.start("configure", ConfigureArguments(cert_sans=("*.example",)))
+        cluster.wait(60)
+    assert "192.0.2.3 to serve a certificate" in waiting_for(cluster)
+    succeeds(cluster.finish())
+    assert cluster.coordinator.records.require_cluster().cluster.cert_sans == ("*.example",)
+    assert set(endpoints.handshakes) == {(f"192.0.2.{number}", "any.example") for number in (1, 2, 3)}
 
-    async def check_san(_: object, address: str, name: str) -> str:
-        checked.append((address, name))
-        return "" if len(checked) > 3 else f"the API server at {address} to show its certificate"
-
-    monkeypatch.setattr(load_balancer, "_check_san", check_san)
-    await running.bootstrap()
-    wanted = ConfigureArguments(cert_sans=("*.example",))
-    assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
-    assert running.world.coordinator.records.require_cluster().cluster.cert_sans == ("*.example",)
-    assert {*checked} == {(f"192.0.2.{number}", "any.example") for number in (1, 2, 3)}
-
-    unwanted = ConfigureArguments(removed_sans=("*.example",))
-    assert (await running.end((await running.start("configure", unwanted)).id)).status == "succeeded"
-    assert {running.world.host_named(f"cp-{number}").specs[-1].cluster.cert_sans for number in (1, 2, 3)} == {()}
+    configure(cluster, removed_sans=("*.example",))
+    assert {cluster.host(name).applied.cluster.cert_sans for name in CONTROL_PLANES} == {()}
 
 
-async def test_new_hosts_use_the_default_run_mode(running: Running) -> None:
-    await running.bootstrap((*(HostEntry(name, "control-plane") for name in CONTROL_PLANES[:2]),))
-    wanted = ConfigureArguments(run_modes={"etcd": "docker"})
-    assert (await running.end((await running.start("configure", wanted)).id)).status == "succeeded"
-    _, id = await running.join("cp-3", "control-plane")
-    assert (await running.end(id)).status == "succeeded"
-    specs = [running.world.coordinator.publisher.spec(name) for name in CONTROL_PLANES]
-    assert [spec.cluster.component("etcd").run_mode for spec in specs] == ["static-pod", "static-pod", "docker"]
+def test_new_hosts_use_the_default_run_mode(cluster):
+    configure(cluster, run_modes={"etcd": "docker"})
+    cluster.join("cp2", "control-plane")
+    succeeds(cluster.finish("join"))
+    modes = [cluster.host(name).applied.cluster.component("etcd").run_mode for name in ("cp1", "cp2")]
+    assert modes == ["static-pod", "docker"]
 
 
-async def test_bootstrap_accepts_per_host_run_modes(running: Running) -> None:
-    hosts = (HostEntry("cp-1", "control-plane"), HostEntry("cp-2", "control-plane", run_modes={"etcd": "systemd"}))
-    await running.bootstrap(hosts)
-    specs = [running.world.coordinator.publisher.spec(name) for name in CONTROL_PLANES[:2]]
-    assert [spec.cluster.component("etcd").run_mode for spec in specs] == ["static-pod", "systemd"]
+def test_bootstrap_accepts_per_host_run_modes(simulate):
+    hosts = (HostEntry("cp1", "control-plane"), HostEntry("cp2", "control-plane", run_modes={"etcd": "systemd"}))
+    cluster = simulate(hosts=hosts)
+    assert [host.applied.cluster.component("etcd").run_mode for host in cluster.hosts] == ["static-pod", "systemd"]
 
 
-async def test_per_host_run_mode_without_a_binary_is_refused(running: Running) -> None:
-    hosts = (HostEntry("cp-1", "control-plane", run_modes={"kube-controller-manager": "systemd"}),)
-    with pytest.raises(grpc.aio.AioRpcError, match="no binaries, for kube-controller-manager"):
-        await running.start("bootstrap", arguments(hosts))
+def test_per_host_run_mode_without_a_binary_is_refused(simulate):
+    hosts = (HostEntry("cp1", "control-plane", run_modes={"kube-controller-manager": "systemd"}),)
+    with pytest.raises(KubefortError, match="no binaries, for kube-controller-manager"):
+        simulate(0, 0).start("bootstrap", bootstrap_arguments(hosts))
 
 
-@pytest.mark.parametrize(
-    ("wanted", "words"),
-    [
-        (ConfigureArguments(nodes={"w-9": NodeChange({"a": "b"})}), "there is no host w-9"),
+def test_invalid_settings_are_refused(cluster):
+    removed_flag = ComponentSettings(extra_args={"container-runtime": "x"})
+    for wanted, words in (
+        (ConfigureArguments(nodes={"w9": NodeChange({"a": "b"})}), "there is no host w9"),
         (ConfigureArguments(components={"etcdd": VERBOSE}), "components.etcdd"),
-        (
-            ConfigureArguments(components={"kubelet": ComponentSettings(extra_args={"container-runtime": "x"})}),
-            r"v1\.36\.2 does not support --container-runtime",
-        ),
-    ],
-)
-async def test_invalid_settings_are_refused(running: Running, wanted: ConfigureArguments, words: str) -> None:
-    await running.bootstrap()
-    with pytest.raises(grpc.aio.AioRpcError, match=words):
-        await running.start("configure", wanted)
+        (ConfigureArguments(components={"kubelet": removed_flag}), r"v1\.35\.6 does not support --container-runtime"),
+    ):
+        with pytest.raises(KubefortError, match=words):
+            cluster.start("configure", wanted)
 
 
-@pytest.mark.slow
-async def test_configure_survives_a_crash_at_every_journal_entry(running: Running) -> None:
-    world, killer = running.world, Killer()
-    await running.bootstrap()
-    await world.stop()
-    world.patch = killer.patch(running.fakes)
-    await world.start()
-    components = {"etcd": VERBOSE, "kube-scheduler": VERBOSE}
-    id = (await running.start("configure", ConfigureArguments(components=components, gate=QUICK_GATE))).id
-    ended = await live_through(world, id)
-    assert (ended.status, ended.error) == ("succeeded", "")
-    assert flags(running, "etcd") == flags(running, "kube-scheduler") == ["4"] * 3
+def test_configure_survives_a_crash_at_every_journal_entry(simulate):
+    cluster = simulate(3, 1)
+    killer, components = Killer(cluster), {"etcd": VERBOSE, "kube-scheduler": VERBOSE}
+    ended = succeeds(killer.run("configure", ConfigureArguments(components=components, gate=QUICK_GATE)))
+    assert len(killer.seen) >= 4 * len(ended.phases)
+    assert flags(cluster, "etcd") == flags(cluster, "kube-scheduler") == ["4"] * 3
 
 
-async def test_control_plane_workloads_change_in_both_directions(running: Running) -> None:
-    await running.bootstrap()
-    coordinator, nodes = running.world.coordinator, running.fakes.kubernetes.nodes
+def test_control_plane_workloads_change_in_both_directions(simulate):
+    cluster = simulate(3, 1)
 
-    async def run(kind: str, wanted: object) -> list[str]:
-        assert (await running.end((await running.start(kind, wanted)).id)).status == "succeeded"
-        tainted = [name for name in CONTROL_PLANES if nodes[name]["spec"]["taints"]]
-        specs = map(coordinator.publisher.spec, CONTROL_PLANES)
-        assert tainted == [spec.node.name for spec in specs if not spec.cluster.control_plane_workloads]
-        return tainted
+    def tainted():
+        names = [name for name in CONTROL_PLANES if cluster.node(name)["spec"]["taints"]]
+        assert names == [name for name in CONTROL_PLANES if not cluster.host(name).spec.cluster.control_plane_workloads]
+        return names
 
-    assert await run("label", LabelArguments("cp-2", NodeChange(untaint=(ROLE_KEY,)))) == ["cp-1", "cp-3"]
-    for workloads, tainted, label in ((True, [], None), (False, [*CONTROL_PLANES], "")):
-        wanted = ConfigureArguments(fields={"control_plane_workloads": workloads}, gate=QUICK_GATE)
-        assert await run("configure", wanted) == tainted
-        assert nodes["cp-1"]["metadata"]["labels"][NO_BALANCERS] == label
+    succeeds(cluster.run("label", LabelArguments("cp2", NodeChange(untaint=(ROLE_KEY,)))))
+    assert tainted() == ["cp1", "cp3"]
+    for workloads, expected, label in ((True, [], None), (False, list(CONTROL_PLANES), "")):
+        configure(cluster, fields={"control_plane_workloads": workloads})
+        assert tainted() == expected
+        assert cluster.node("cp1")["metadata"]["labels"].get(NO_BALANCERS) == label

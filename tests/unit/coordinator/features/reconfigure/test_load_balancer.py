@@ -1,9 +1,8 @@
 """Which hosts run a load balancer, which API servers it targets, and how its kind is changed."""
 
 import asyncio
+import contextlib
 import ssl
-from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -16,8 +15,9 @@ from kubefort.model.operations.operation import GateSettings, LoadBalancerArgume
 from kubefort.model.settings.cluster import Cluster, LoadBalancer, Role
 from kubefort.pki import identity
 from kubefort.system import files
+from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import render
-from kubefort_coordinator.core.engine.phase import DONE, Done, Phase
+from kubefort_coordinator.core.engine.phase import DONE, Done
 from kubefort_coordinator.core.phases.objects import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.core.phases.shift_traffic import DrainApiServer, HandOverVirtualIP
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
@@ -30,8 +30,10 @@ from kubefort_coordinator.features.reconfigure.load_balancer import (
     requested,
 )
 
-from tests.support.coordinator.simulated_hosts import HOSTS, Fleet
+from tests.explore.endpoints import Endpoints
+from tests.explore.templates import OLD
 
+HOSTS = ("cp1", "cp2", "cp3")
 SERVERS = ("192.0.2.1", "192.0.2.2")
 
 
@@ -90,50 +92,37 @@ def test_backends_are_the_ready_api_servers() -> None:
 
 
 @pytest.fixture
-async def fleet(tmp_path: Path) -> AsyncIterator[Fleet]:
-    result = Fleet(tmp_path)
-    for name in (*HOSTS, "w1"):
-        result.coordinator.publisher.update_host(name, joined=True)
-    change(result, endpoint="192.0.2.100:6443")
-    await result.until_reported()
-    yield result
-    await result.close()
+def cluster(simulate):
+    return simulate(3, 1)
 
 
-def change(fleet: Fleet, **changes: Any) -> None:
-    record = fleet.coordinator.records.require_cluster()
-    cluster = msgspec.structs.replace(record.cluster, **changes)
-    fleet.coordinator.records.put_cluster(msgspec.structs.replace(record, cluster=cluster))
-    fleet.coordinator.publisher.publish()
+def change(cluster, **changes):
+    settings = cluster.coordinator.records.require_cluster().cluster
+    cluster.coordinator.publisher.update_cluster(cluster=msgspec.structs.replace(settings, **changes))
 
 
-@pytest.mark.parametrize(
-    ("was", "endpoint", "to", "given", "found"),
-    [
-        ("none", "192.0.2.100:6443", "haproxy", "", "192.0.2.100:8443"),
-        ("haproxy", "192.0.2.100:8443", "nginx", "", "192.0.2.100:8443"),
+def test_endpoint_follows_the_load_balancer(cluster):
+    for was, endpoint, to, given, found in (
+        ("none", "192.0.2.250:6443", "haproxy", "", "192.0.2.250:8443"),
+        ("haproxy", "192.0.2.250:8443", "nginx", "", "192.0.2.250:8443"),
         ("nginx", "api.example:8443", "none", "", "api.example:6443"),
         ("none", "api.example:443", "local", "", "api.example:443"),
-        ("none", "192.0.2.100:6443", "external", "lb.example:443", "lb.example:443"),
-        ("external", "lb.example:443", "haproxy", "", "192.0.2.100:8443"),
-    ],
-)
-async def test_endpoint_follows_the_load_balancer(
-    fleet: Fleet, was: LoadBalancer, endpoint: str, to: LoadBalancer, given: str, found: str
-) -> None:
-    change(fleet, load_balancer=was, endpoint=endpoint)
-    arguments = LoadBalancerArguments(to, was, given)
-    new = requested(fleet.coordinator, arguments)
-    assert (new.load_balancer, new.endpoint) == (to, found)
-    change(fleet, load_balancer=new.load_balancer, endpoint=new.endpoint)
-    assert requested(fleet.coordinator, arguments) == new, "must be idempotent"
+        ("none", "192.0.2.250:6443", "external", "lb.example:443", "lb.example:443"),
+        ("external", "lb.example:443", "haproxy", "", "192.0.2.250:8443"),
+    ):
+        change(cluster, load_balancer=was, endpoint=endpoint)
+        arguments = LoadBalancerArguments(to, was, given)
+        new = requested(cluster.coordinator, arguments)
+        assert (new.load_balancer, new.endpoint) == (to, found)
+        change(cluster, load_balancer=new.load_balancer, endpoint=new.endpoint)
+        assert requested(cluster.coordinator, arguments) == new, "must be idempotent"
 
 
-async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
+def test_phases_for_each_change_of_kind(cluster):
     def phases(was: LoadBalancer, to: LoadBalancer, endpoint: str = "") -> list[tuple[str, ...]]:
         return [
             (phase.name, phase.kind, *phase.hosts) if isinstance(phase, StartBalancers) else (phase.name, phase.host)
-            for phase in OPERATION_TYPE.phases(LoadBalancerArguments(to, was, endpoint), fleet.coordinator)
+            for phase in OPERATION_TYPE.phases(LoadBalancerArguments(to, was, endpoint), cluster.coordinator)
             if phase.name not in ("record-health", "gate", "try-writes")
         ]
 
@@ -160,85 +149,93 @@ async def test_phases_for_each_change_of_kind(fleet: Fleet) -> None:
 
 
 @pytest.mark.parametrize("to", ["none", "nginx"])
-async def test_nodes_switch_only_in_the_window(fleet: Fleet, to: LoadBalancer) -> None:
+def test_nodes_switch_only_in_the_window(cluster, to):
     arguments = LoadBalancerArguments(to, "haproxy", gate=GateSettings(windows=("Sun 01:00-02:00",)))
-    names = [phase.name for phase in OPERATION_TYPE.phases(arguments, fleet.coordinator)]
+    names = [phase.name for phase in OPERATION_TYPE.phases(arguments, cluster.coordinator)]
     assert names[names.index("switch-endpoint") - 1] == "gate"
 
 
-async def test_an_external_endpoint_must_lead_to_this_cluster(fleet: Fleet, tmp_path: Path) -> None:
-    pki, key = fleet.coordinator.pki, identity.new_key()
-    pki.ensure_cluster_keys("ECDSA-P256")
-    for ca, accepted in ((pki.cluster_ca("etcd"), False), (pki.cluster_ca("kubernetes"), True)):
-        certificate = ca.sign(identity.new_csr(key, "api"), "api", usages=("server",), ip_addresses=["127.0.0.1"])
-        files.write(tmp_path / "server.pem", key + certificate)
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.load_cert_chain(tmp_path / "server.pem")
-        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context) as server:
-            endpoint = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
-            phase = CheckEndpoint(arguments=LoadBalancerArguments("external", "none", endpoint))
-            assert (await phase.run(fleet.coordinator) is DONE) == accepted
-    with pytest.raises(Unavailable):
-        await phase.run(fleet.coordinator)
+async def test_an_external_endpoint_must_lead_to_this_cluster(tmp_path):
+    with contextlib.closing(Coordinator(tmp_path)) as coordinator:
+        coordinator.records.put_cluster(ClusterRecord(Cluster(OLD, endpoint="192.0.2.1:6443"), "a"))
+        pki, key = coordinator.pki, identity.new_key()
+        pki.ensure_cluster_keys("ECDSA-P256")
+        for ca, accepted in ((pki.cluster_ca("etcd"), False), (pki.cluster_ca("kubernetes"), True)):
+            certificate = ca.sign(identity.new_csr(key, "api"), "api", usages=("server",), ip_addresses=["127.0.0.1"])
+            files.write(tmp_path / "server.pem", key + certificate)
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(tmp_path / "server.pem")
+            server = await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0, ssl=context)
+            async with server:
+                endpoint = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+                phase = CheckEndpoint(arguments=LoadBalancerArguments("external", "none", endpoint))
+                assert (await phase.run(coordinator) is DONE) == accepted
+        with pytest.raises(Unavailable):
+            await phase.run(coordinator)
 
 
-async def test_a_disconnected_host_is_named_before_the_change(fleet: Fleet) -> None:
+def test_a_disconnected_host_is_named_before_the_change(cluster):
     arguments = LoadBalancerArguments("none", "haproxy")
-    assert OPERATION_TYPE.preview.warnings(arguments, fleet.coordinator) == ()
-    fleet.coordinator.sessions.disconnected("w1")
-    assert OPERATION_TYPE.preview.warnings(arguments, fleet.coordinator)[0].startswith("w1")
+    assert OPERATION_TYPE.preview.warnings(arguments, cluster.coordinator) == ()
+    cluster.stop_agent("w1")
+    assert OPERATION_TYPE.preview.warnings(arguments, cluster.coordinator)[0].startswith("w1")
 
 
-async def test_old_balancer_runs_until_clients_have_switched(fleet: Fleet) -> None:
-    coordinator = fleet.coordinator
+def test_old_balancer_runs_until_clients_have_switched(cluster):
+    coordinator = cluster.coordinator
 
     def modes() -> list[str]:
         specs = [coordinator.publisher.spec(name) for name in (*HOSTS, "w1")]
         return [each.cluster.component("haproxy").run_mode if each.balancer else "" for each in specs]
 
-    change(fleet, load_balancer="haproxy")
+    change(cluster, load_balancer="haproxy")
     arguments = LoadBalancerArguments("local", "haproxy", run_mode="docker")
-    coordinator.pki.ensure_cluster_keys("ECDSA-P256")
-    await AddEndpointSANs(arguments=arguments).run(coordinator)
-    await until_done(fleet, StartBalancers(kind="haproxy", arguments=arguments, hosts=("w1",)))
+    Endpoints(cluster)
+    until_done(cluster, AddEndpointSANs(arguments=arguments))
+    until_done(cluster, StartBalancers(kind="haproxy", arguments=arguments, hosts=("w1",)))
     both = [*["static-pod"] * 3, "docker"]
     assert modes() == both
     new = requested(coordinator, arguments)
-    change(fleet, load_balancer=new.load_balancer, components=new.components)
+    change(cluster, load_balancer=new.load_balancer, components=new.components)
     assert modes() == both
-    await until_done(fleet, StopOldEndpoint())
+    until_done(cluster, StopOldEndpoint())
     assert modes() == ["", "", "", "docker"]
 
 
-async def test_drained_api_server_is_removed_from_the_backends(fleet: Fleet) -> None:
-    change(fleet, load_balancer="haproxy")
-    await until_done(fleet, DrainApiServer("cp2"))
-    found = fleet.coordinator.publisher.spec("cp1").balancer
+def test_drained_api_server_is_removed_from_the_backends(cluster):
+    change(cluster, load_balancer="haproxy")
+    until_done(cluster, DrainApiServer("cp2"))
+    found = cluster.coordinator.publisher.spec("cp1").balancer
     assert found is not None
     assert found.servers == ("192.0.2.1", "192.0.2.3")
 
 
-async def until_done(fleet: Fleet, phase: Phase) -> None:
-    """Poll the phase as the runner does, letting the fake hosts run between polls."""
-    while not isinstance(await phase.run(fleet.coordinator), Done):
-        await asyncio.sleep(0)
+def until_done(cluster, phase):
+    """Poll a phase as the runner does."""
+    for _ in range(10):
+        if isinstance(cluster.do(phase.run(cluster.coordinator)), Done):
+            return
+        cluster.wait(5)
+    pytest.fail(f"{phase.name} still waits")
 
 
-async def test_invalid_changes_are_refused(fleet: Fleet) -> None:
+def test_invalid_changes_are_refused(cluster):
     with pytest.raises(InvalidInput, match="endpoint"):
-        OPERATION_TYPE.admission.check(LoadBalancerArguments("external", "none"), fleet.coordinator)
+        OPERATION_TYPE.admission.check(LoadBalancerArguments("external", "none"), cluster.coordinator)
     with pytest.raises(Refused, match=r"none.*nginx"):
-        OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "nginx"), fleet.coordinator)
+        OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "nginx"), cluster.coordinator)
     with pytest.raises(Refused, match="no haproxy image") as caught:
-        OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "none"), fleet.coordinator)
-    assert "kfctl bundle create v1.36.2 --image docker.io/library/haproxy:" in caught.value.hint
-    OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), fleet.coordinator)
-    change(fleet, load_balancer="haproxy", endpoint="api.example:8443")
+        OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "none"), cluster.coordinator)
+    assert f"kfctl bundle create {OLD} --image docker.io/library/haproxy:" in caught.value.hint
+    OPERATION_TYPE.admission.check(LoadBalancerArguments("haproxy", "none", run_mode="systemd"), cluster.coordinator)
+    change(cluster, load_balancer="haproxy", endpoint="api.example:8443")
     with pytest.raises(InvalidInput, match="8443 is the port of the load balancer"):
-        OPERATION_TYPE.admission.check(LoadBalancerArguments("none", "haproxy", "api.example:8443"), fleet.coordinator)
+        OPERATION_TYPE.admission.check(
+            LoadBalancerArguments("none", "haproxy", "api.example:8443"), cluster.coordinator
+        )
 
 
-async def test_load_balancers_are_left_alone_if_only_the_endpoint_changes(fleet: Fleet) -> None:
-    change(fleet, load_balancer="haproxy")
-    phases = OPERATION_TYPE.phases(LoadBalancerArguments("haproxy", "haproxy", "api.example:8443"), fleet.coordinator)
+def test_load_balancers_are_left_alone_if_only_the_endpoint_changes(cluster):
+    change(cluster, load_balancer="haproxy")
+    phases = OPERATION_TYPE.phases(LoadBalancerArguments("haproxy", "haproxy", "api.example:8443"), cluster.coordinator)
     assert not {StartBalancers.name, HandOverVirtualIP.name} & {each.name for each in phases}
