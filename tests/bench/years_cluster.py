@@ -2,13 +2,11 @@
 
 import asyncio
 import contextlib
-import datetime
 import itertools
 import tempfile
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -33,6 +31,7 @@ from kubefort_coordinator.features.backups.snapshot_contents import SnapshotCont
 from tests.explore import rpc
 from tests.explore import simulation as explorer
 from tests.explore.bundles import bundle
+from tests.explore.dates import dates_follow_time
 from tests.explore.etcd import minor
 from tests.explore.host import Agent, Host
 
@@ -56,13 +55,6 @@ KUBELET_SHARE = 0.1
 here, so the simulated agent does it."""
 _IDLE_CONTROLLERS = ("node-leases", "power-readings", "service-addresses")
 """They need what is not simulated: the kubelets' Leases, BMCs and Services. Every other controller runs."""
-_MODULES_THAT_READ_THE_DATE = (
-    "kfctl.local.expired_certificates",
-    "kubefort.model.releases.outdated",
-    "kubefort.pki.ca",
-    "kubefort.pki.identity",
-)
-"""`datetime.now` reads the kernel's clock, and not `time.time`."""
 
 
 @dataclass(eq=False)
@@ -179,16 +171,7 @@ class AgingSimulation(explorer.Simulation):
 
     def _replacements(self) -> Iterator[contextlib.AbstractContextManager[Any]]:
         yield from super()._replacements()
-        loop = self.loop
-
-        class SimulatedDatetime(datetime.datetime):
-            @classmethod
-            def now(cls, tz: datetime.tzinfo | None = None) -> Any:
-                return datetime.datetime.fromtimestamp(loop.now, tz)
-
-        module = SimpleNamespace(**{**vars(datetime), "datetime": SimulatedDatetime})
-        for name in _MODULES_THAT_READ_THE_DATE:
-            yield patch(f"{name}.datetime", module)
+        yield dates_follow_time()
         yield patch("kubefort_coordinator.features.backups.snapshot_contents.read", self._snapshot_contents)
         yield patch("tests.explore.promises.SNAPSHOT_S", SNAPSHOT_HOURS * HOUR_S + QUIET_STEP_S + HOUR_S)
         yield patch("tests.explore.loop.MAX_STEP_S", QUIET_STEP_S)

@@ -2,16 +2,13 @@
 
 import base64
 import contextlib
-import datetime
 import json
 import lzma
 import tarfile
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -20,6 +17,7 @@ from kubefort.migrations import chain
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import CertificateState, Facts
 
+from tests.explore.dates import dates_follow_time
 from tests.explore.etcd import Data, Member, Raft
 from tests.explore.host import Agent, Host
 from tests.explore.simulation import RELEASES, Simulation, State
@@ -63,25 +61,11 @@ class FrozenCluster:
             tar.extractall(target, filter="data")
 
 
-class _Datetime(datetime.datetime):
-    @classmethod
-    def now(cls, tz: datetime.tzinfo | None = None) -> Any:
-        return datetime.datetime.fromtimestamp(time.time(), tz)
-
-
-@contextlib.contextmanager
-def _certificates_follow_time() -> Iterator[None]:
-    """Have certificates issued and judged by `time.time`, which `datetime.now` does not call."""
-    module = SimpleNamespace(**{**vars(datetime), "datetime": _Datetime})
-    with patch("kubefort.pki.ca.datetime", module), patch("kubefort.pki.identity.datetime", module):
-        yield
-
-
 @contextlib.contextmanager
 def clock_of(frozen: FrozenCluster) -> Iterator[None]:
     """Stop the wall clock a minute after the state was written."""
     now = frozen.world["now"] + 60.0
-    with patch("time.time", lambda: now), _certificates_follow_time():
+    with patch("time.time", lambda: now), dates_follow_time():
         yield
 
 
@@ -165,7 +149,7 @@ def revived(frozen: FrozenCluster, directory: Path) -> Iterator[Simulation]:
         if frozen.name == "self-upgrade":
             simulation.agent_class = _upgrading_agent(world["version"])
             cleanup.enter_context(patch("tests.explore.host.Facts", partial(Facts, architecture="x86_64")))
-        cleanup.enter_context(_certificates_follow_time())
+        cleanup.enter_context(dates_follow_time())
         cleanup.enter_context(simulation)
         assert hasattr(simulation, "server"), f"no coordinator serves the state of {frozen}"
         yield simulation

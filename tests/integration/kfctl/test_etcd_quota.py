@@ -1,65 +1,20 @@
-"""`kfctl etcd defrag --quota` with a single coordinator. The hosts and their full etcd are simulated."""
+"""`kfctl etcd defrag --quota` with a single coordinator."""
 
 import asyncio
-from pathlib import Path
 
-import msgspec
 import pytest
 from kfctl.actions.recovery.full_etcd import QuotaRaise
-from kfctl.api import credentials
 from kfctl.cli import contexts
 from kfctl.local import this_host
 from kubefort.errors import Refused
-from kubefort.etcd import rpc_pb2
-from kubefort.model.hosts.spec import NodeSpec
-from kubefort.model.hosts.status import Condition, NodeStatus
 from kubefort.model.settings import etcd_quota
 from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.model.settings.etcd_quota import GIB
-from kubefort.system.retry import within
-from kubefort_coordinator.core.clients.etcd.client import MemberStatus
-
-from tests.support.coordinator.running import ENTRIES, arguments, serving
-from tests.support.coordinator.world import LONG
-
-
-class FullMembers:
-    """What the fake etcd needs to be full. `restarted` lists the hosts that got a higher quota, in order."""
-
-    def __init__(self) -> None:
-        self.has_alarm = True
-        self.restarted: list[str] = []
-
-    def agent(self, spec: NodeSpec, status: NodeStatus) -> NodeStatus:
-        if not spec.is_control_plane:
-            return status
-        if etcd_quota.quota_bytes(spec.cluster) != 2 * GIB and spec.node.name not in self.restarted:
-            self.restarted.append(spec.node.name)
-        return msgspec.structs.replace(status, conditions=(Condition("etcd", True),), etcd_free_mib=5000)
-
-    async def status(self, endpoint: str) -> MemberStatus:
-        errors = ("memberID:1 alarm:NOSPACE",) if self.has_alarm else ()
-        return MemberStatus(endpoint, hash(endpoint), "3.6.13", 2 * GIB, 1, 1, 1, is_learner=False, errors=errors)
-
-    async def full_members(self) -> tuple[int, ...]:
-        return (1,) if self.has_alarm else ()
-
-    async def clear_full(self, member_id: int) -> None:
-        assert len(self.restarted) == 3
-        self.has_alarm = False
-
-    async def page(self, first: bytes, end: bytes, **options: object) -> rpc_pb2.RangeResponse:
-        return rpc_pb2.RangeResponse()
-
-    async def compact(self, timeout: float) -> None:
-        pass
-
-    async def defragment(self, endpoint: str, timeout: float) -> None:
-        pass
+from msgspec.structs import replace
 
 
 @pytest.fixture(params=["host", "laptop"])
-def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def machine(request, tmp_path, monkeypatch):
     """Run the command as root on a host of the cluster, or with a context."""
     if request.param == "host":
         monkeypatch.setattr(this_host, "require_root", lambda command: None)
@@ -69,41 +24,42 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.mark.usefixtures("machine")
-async def test_the_quota_is_raised_once_by_two_commands_and_again_after_a_lowering(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    members = FullMembers()
-    async with serving(tmp_path) as running:
-        world = running.world
-        state = await running.start("bootstrap", arguments())
-        for entry in ENTRIES:
-            host, _ = await running.join(entry.name, entry.role)
-            host.fault = members.agent
-        assert (await running.end(state.id)).error == ""
-        for method in ("status", "full_members", "clear_full", "page", "compact", "defragment"):
-            monkeypatch.setattr(running.fakes.etcd, method, getattr(members, method), raising=False)
-        config = tmp_path / "kfctl.json"
-        credentials.save(config, credentials.admitted(world.fleet_address, world.operator))
+def test_the_quota_is_raised_once_by_two_commands_and_again_after_a_lowering(simulate):
+    def quotas():
+        return [etcd_quota.quota_bytes(host.applied.cluster) for host in planes]
 
-        with pytest.raises(Refused):  # the disks are too small
-            await QuotaRaise(config, 8 * GIB, LONG, "text").run()
-        await QuotaRaise(config, 4 * GIB, LONG, "text", dry_run=True).run()
-        assert members.restarted == []
+    def note_quotas(member, rpc, request):
+        if rpc == "Alarm" and request.action == request.DEACTIVATE:
+            quotas_without_alarm.append(quotas())
 
-        commands = [QuotaRaise(config, 4 * GIB, LONG, "text").run() for _ in range(2)]
-        await within(LONG, asyncio.gather(*commands))
-        records = world.coordinator.records
-        assert not members.has_alarm
-        assert etcd_quota.quota_bytes(records.require_cluster().cluster) == 4 * GIB
-        assert not any(host.settings for host in records.hosts())
-        changes = [record.state.status for record in records.operations() if record.state.kind == "configure"]
-        assert changes == ["succeeded"]
+    def raise_quota(quota, **options):
+        return QuotaRaise(cluster.admin_config, quota, 600.0, "text", **options).run()
 
-        # An outdated cluster.yaml lowers the quota again. Its rollout stops at the first member, which is then full.
-        first_member = records.control_plane_hosts()[0].name
-        lowered = etcd_quota.with_quota(ComponentSettings(), 2 * GIB)
-        world.coordinator.publisher.update_host(first_member, settings={"etcd": lowered})
-        members.has_alarm = True
-        await within(LONG, QuotaRaise(config, 4 * GIB, LONG, "text").run())
-        assert not members.has_alarm
-        assert not any(host.settings for host in records.hosts())
+    cluster = simulate(3, 2)
+    planes, etcd, records, quotas_without_alarm = cluster.hosts[:3], cluster.etcd, cluster.coordinator.records, []
+    for host in planes:
+        host.edit_status = lambda spec, status: replace(status, etcd_free_mib=5000)
+        host.member.size = host.member.size_in_use = 2 * GIB
+    etcd.alarms, etcd.intercept = [(etcd.leader, "NOSPACE")], note_quotas
+    cluster.wait()
+
+    with pytest.raises(Refused, match="5000 MiB free"):
+        cluster.do(raise_quota(8 * GIB))
+    cluster.do(raise_quota(4 * GIB, dry_run=True))
+    assert quotas() == [2 * GIB] * 3
+
+    cluster.do(lambda: asyncio.gather(raise_quota(4 * GIB), raise_quota(4 * GIB)))
+    assert (etcd.alarms, quotas_without_alarm) == ([], [[4 * GIB] * 3])
+    assert etcd_quota.quota_bytes(records.require_cluster().cluster) == 4 * GIB
+    assert not any(host.settings for host in records.hosts())
+    assert [state.status for state in cluster.operations if state.kind == "configure"] == ["succeeded"]
+
+    # An outdated cluster.yaml lowers the quota again. Its rollout stops at the first member, which is then full.
+    cluster.coordinator.publisher.update_host(
+        "cp1", settings={"etcd": etcd_quota.with_quota(ComponentSettings(), 2 * GIB)}
+    )
+    cluster.wait(10)
+    etcd.alarms = [(etcd.leader, "NOSPACE")]
+    cluster.do(raise_quota(4 * GIB))
+    assert (etcd.alarms, quotas()) == ([], [4 * GIB] * 3)
+    assert not any(host.settings for host in records.hosts())

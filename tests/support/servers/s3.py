@@ -16,12 +16,22 @@ def serving(host: str = "127.0.0.1") -> Iterator[S3]:
     server = ThreadedMotoServer(host, 0, verbose=False)
     server.start()
     address = f"{host}:{server.get_host_and_port()[1]}"
-    client = Minio(address, "kubefort", "very-secret", secure=False)
+    settings = S3("backups", f"http://{address}", prefix="prod/")
     try:
-        client.make_bucket("backups")
-        yield S3("backups", f"http://{address}", prefix="prod/")
+        _client(settings).make_bucket(settings.bucket)
+        yield settings
     finally:
-        for each in [*client.list_objects("backups", recursive=True)]:
-            client.remove_object("backups", each.object_name or "")
-        client.remove_bucket("backups")
+        empty(settings)
+        _client(settings).remove_bucket(settings.bucket)
         server.stop()
+
+
+def empty(settings: S3) -> None:
+    """Delete every object in the bucket."""
+    client = _client(settings)
+    for stored in list(client.list_objects(settings.bucket, recursive=True)):
+        client.remove_object(settings.bucket, stored.object_name or "")
+
+
+def _client(settings: S3) -> Minio:
+    return Minio(settings.endpoint.removeprefix("http://"), "kubefort", "very-secret", secure=False)

@@ -1,225 +1,188 @@
 """Test how hosts continue with a coordinator that was restored from a backup."""
 
 import asyncio
-import time
 
-import grpc
+import grpc.aio
 import pytest
+from kfctl.api import credentials
 from kubefort.diagnosis.cluster import diagnose
-from kubefort.errors import Unavailable
+from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import ConfirmRestoreArguments, ForceSyncArguments
 from kubefort.model.settings.cluster import Proxy
 from kubefort.pki import identity
-from kubefort.system.supervisor import Supervisor
-from kubefort.v1 import control_pb2, fleet_pb2
+from kubefort.v1 import fleet_pb2
+from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_coordinator.core.api.authorization import Caller, authorise, awaits_confirmation
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.checks.host_health import not_converged
-from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, OperatorRecord
-from kubefort_coordinator.core.util import encryption
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.backups.backup import take_over
-from kubefort_coordinator.features.backups.backup import write as write_backup
-from kubefort_coordinator.features.backups.feature import Backups
-from kubefort_coordinator.main import restore_backup
 from msgspec.structs import replace
 
-from tests.support.coordinator.operators import add_operator, status_of
-from tests.support.coordinator.restores import admit_root, back_up, confirm, lose_and_restore
-from tests.support.coordinator.running import Running, events
-from tests.support.coordinator.world import LONG
+from tests.explore.restores import back_up, confirm, coordinator_stopped, lose_and_restore
+from tests.explore.simulation import ADDRESS
 
 
-async def test_hosts_follow_restored_coordinator_and_keep_newer_state(running: Running) -> None:
-    world, key = running.world, encryption.new_key()
-    await running.bootstrap()
-    for host in world.hosts:
-        host.remembers = True
-    file, state = world.directory / "file", world.directory / "state"
-    await asyncio.to_thread(write_backup, state, file, encryption.public_key(key))
-    assert (await running.end((await running.start("etcd-snapshot", SnapshotArguments("later"))).id)).error == ""
-    world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
-    await world.until(lambda: world.hosts[3].specs[-1].ignored_checks == ("Mem",))
+def test_hosts_follow_restored_coordinator_and_keep_newer_state(simulate):
+    cluster = simulate(3, 2)
+    planes, worker = cluster.hosts[:3], cluster.host("w1")
+    back_up(cluster)
+    assert cluster.run("etcd-snapshot", SnapshotArguments("later")).error == ""
     restarts = {"etcd": "2026-01-31T12:00:00Z"}
-    world.coordinator.publisher.update_host("cp-1", restarts=restarts)
-    await world.until(lambda: world.hosts[0].specs[-1].restarts == restarts)
-    copies = world.hosts[0].specs[-1].snapshots
-    await world.stop()
-    state.rename(world.directory / "lost")
+    cluster.coordinator.publisher.update_host("w1", ignored_checks=("Mem",))
+    cluster.coordinator.publisher.update_host("cp1", restarts=restarts)
+    cluster.wait(10)
+    (copy,) = planes[0].spec.snapshots
 
-    await asyncio.to_thread(restore_backup, state, file, key, "127.0.0.1")
-    (world.directory / "lost/bundles").rename(state / "bundles")
-    await world.start()
-    admit_root(world)
-    planes = world.hosts[:3]
-    await world.until(lambda: all(host.specs[-1].term > 0 for host in planes))
-    await world.until(lambda: not any(not_converged(world.coordinator, host.name) for host in planes))
-    assert [host.specs[-1].snapshots for host in planes] == [copies] * 3
-    assert planes[0].specs[-1].restarts == restarts, "otherwise all etcd members would restart at once"
+    lose_and_restore(cluster)
+    assert all(host.spec.term > 0 for host in planes)
+    assert [not_converged(cluster.coordinator, host.name) for host in planes] == [None] * 3
+    assert [host.spec.snapshots for host in planes] == [(copy,)] * 3
+    assert planes[0].spec.restarts == restarts, "otherwise all etcd members would restart at once"
 
-    await world.until(lambda: world.coordinator.terms.diverged_fields("w-1") == ["ignored_checks"])
-    assert world.hosts[3].specs[-1].ignored_checks == ("Mem",)
-    assert any("kfctl restore --sync w-1" in event.message for event in await events(running))
-    with pytest.raises(grpc.aio.AioRpcError, match="kfctl restore"):
-        await running.start("force-sync", ForceSyncArguments("w-1"))
-    await confirm(running)
-    (warning,) = (await running.start("force-sync", ForceSyncArguments("w-1"), dry_run=True)).warnings
+    assert cluster.coordinator.terms.diverged_fields("w1") == ["ignored_checks"]
+    assert worker.spec.ignored_checks == ("Mem",)
+    assert any("kfctl restore --sync w1" in event.message for event in cluster.events())
+    with pytest.raises(Refused, match="kfctl restore"):
+        cluster.start("force-sync", ForceSyncArguments("w1"))
+    confirm(cluster)
+    (warning,) = cluster.start("force-sync", ForceSyncArguments("w1"), dry_run=True).warnings
     assert "ignored_checks" in warning
-    assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
-    assert len(world.hosts[3].specs[-1].ignored_checks) == 0
+    assert cluster.run("force-sync", ForceSyncArguments("w1")).error == ""
+    assert worker.spec.ignored_checks == ()
 
 
-async def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_confirmed(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    world = running.world
-    await running.bootstrap()
-    await world.token("worker")
-    world.coordinator.records.put_operator(OperatorRecord("mallory", ("key",), "admin"))
-    await back_up(running)
-    world.coordinator.records.delete_operator("mallory")
-    await lose_and_restore(running)
-    coordinator, asked, passes = world.coordinator, list[bool](), list[None]()
+def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_confirmed(cluster):
+    def reasons():
+        return [finding.reason for finding in diagnose(Overviews(cluster.coordinator, cluster.runner).overview())]
 
-    async def due(_: object) -> None:
-        asked.append(coordinator.records.is_unconfirmed())
+    cluster.call("CreateToken", role="worker", uses=1)
+    cluster.add_operator("mallory", "admin")
+    back_up(cluster)
+    cluster.coordinator.records.delete_operator("mallory")
+    lose_and_restore(cluster)
+    assert cluster.coordinator.records.tokens() == []
+    cluster.start_controller("scheduler")
+    cluster.wait(3600)
+    assert (cluster.operation().kind, "RestoreNotConfirmed" in reasons()) == ("bootstrap", True)
+    listed = " ".join(cluster.start("confirm-restore", ConfirmRestoreArguments(), dry_run=True).warnings)
+    assert all(name in listed for name in ("mallory (admin)", "cp1", "w1"))
 
-    def reasons() -> list[str]:
-        return [each.reason for each in diagnose(Overviews(coordinator, world.server.runner).overview())]
-
-    monkeypatch.setattr(Backups, "schedule", {"etcd-snapshot": due})
-    monkeypatch.setattr(coordinator.audit, "flush", lambda: passes.append(None))
-    coordinator.memory(Supervisor).time_scale = 0.001
-    loop = asyncio.create_task(scheduler.Scheduler(coordinator, world.server.runner).run())
-    await world.until(lambda: len(passes) > 2)
-    assert (coordinator.records.tokens(), "RestoreNotConfirmed" in reasons()) == ([], True)
-    listed = " ".join((await running.start("confirm-restore", ConfirmRestoreArguments(), dry_run=True)).warnings)
-    assert all(name in listed for name in ("mallory (admin)", "cp-1", "w-1"))
-
-    assert (await confirm(running)).error == ""
-    await world.until(lambda: bool(asked))
-    loop.cancel()
-    assert (any(asked), "RestoreNotConfirmed" in reasons()) == (False, False)
-    assert (await running.start("confirm-restore", ConfirmRestoreArguments())).id == "", "nothing is left to change"
+    assert confirm(cluster).error == ""
+    cluster.wait(60)
+    assert (cluster.operation().kind, "RestoreNotConfirmed" in reasons()) == ("etcd-snapshot", False)
+    assert confirm(cluster).id == "", "nothing is left to change"
 
 
-async def test_only_the_local_root_acts_until_the_restore_is_confirmed(running: Running) -> None:
-    world = running.world
-    await running.bootstrap()
-    former_root = add_operator(world, "root@lost", "admin")
-    operators.add_local_admin(world.coordinator.records, "root@lost", former_root.key_hash)
-    others = add_operator(world, "mallory", "admin"), former_root
-    await back_up(running)
-    await world.host_named("w-1").stop()
-    await lose_and_restore(running)
-    token = control_pb2.CreateTokenRequest(role="control-plane")
-    confirmation = control_pb2.StartOperationRequest(kind="confirm-restore", arguments=b"{}")
-    for who in others:
-        async with world.control(who) as stub:
-            assert await status_of(stub.CreateToken(token)) is grpc.StatusCode.PERMISSION_DENIED
-            assert await status_of(stub.StartOperation(confirmation)) is grpc.StatusCode.PERMISSION_DENIED
-            assert await status_of(stub.GetOverview(control_pb2.GetOverviewRequest())) is grpc.StatusCode.OK
-    assert (await confirm(running)).error == ""
-    async with world.control(others[0]) as stub:
-        assert await status_of(stub.CreateToken(token)) is grpc.StatusCode.OK
-    assert [each.name for each in world.coordinator.records.hosts() if each.power.before_restore] == ["w-1"]
+def test_only_the_local_root_acts_until_the_restore_is_confirmed(cluster):
+    mallory, former_root = cluster.add_operator("mallory", "admin"), cluster.add_operator("root@lost", "admin")
+    operators.add_local_admin(cluster.coordinator.records, "root@lost", credentials.read(former_root).identity.key_hash)
+    back_up(cluster)
+    cluster.stop_agent("w1")
+    lose_and_restore(cluster)
+    for who in (mallory, former_root):
+        with pytest.raises(Refused):
+            cluster.call("CreateToken", who, role="control-plane")
+        with pytest.raises(Refused):
+            cluster.call("StartOperation", who, kind="confirm-restore", arguments=b"{}")
+        assert cluster.call("GetOverview", who).overview
+    assert confirm(cluster).error == ""
+    assert cluster.call("CreateToken", mallory, role="control-plane").token
+    assert [host.name for host in cluster.coordinator.records.hosts() if host.power.before_restore] == ["w1"]
 
 
-async def test_only_the_restoring_host_gets_secrets_until_the_restore_is_confirmed(running: Running) -> None:
-    async def served(name: str) -> list[bool]:
-        host = world.host_named(name)
-        assert host.identity is not None
-        csr = identity.new_csr(host.identity.key, name)
-        async with host.stub() as stub:
-            calls = (
-                stub.FetchSecret(fleet_pb2.FetchSecretRequest(name="pki/ca.key")),
-                stub.SignCertificate(fleet_pb2.SignCertificateRequest(name="apiserver", csr=csr)),
-                stub.RenewIdentity(fleet_pb2.RenewIdentityRequest(csr=csr)),
-                stub.FetchArtifact(fleet_pb2.FetchArtifactRequest(sha256=artifact)).read(),
-            )
-            return [await status_of(each) is grpc.StatusCode.OK for each in calls]
+def test_only_the_restoring_host_gets_secrets_until_the_restore_is_confirmed(simulate):
+    def is_served(host, rpc, **fields):
+        try:
+            cluster.call(rpc, host, **fields)
+        except KubefortError:
+            return False
+        return True
 
-    world = running.world
-    await running.bootstrap()
-    artifact, mallory = world.coordinator.publisher.artifacts()[0].sha256, add_operator(world, "mallory", "admin")
-    await back_up(running)
-    world.coordinator.publisher.update_host("cp-3", key_hashes=())
-    await world.host_named("cp-3").stop()
-    await lose_and_restore(running)
-    records = world.coordinator.records
-    records.put_settings(CoordinatorSettings("192.0.2.2"))
-    assert [await served(name) for name in ("cp-2", "cp-3")] == [[True] * 4, [False] * 4]
-    assert awaits_confirmation(Caller(identity.AGENTS, "cp-2", "192.0.2.77"), records), "its key, used elsewhere"
+    def served(name):
+        host = cluster.host(name)
+        csr = identity.new_csr(host.key, name)
+        return [
+            is_served(host, "FetchSecret", name="pki/ca.key"),
+            is_served(host, "SignCertificate", name="apiserver", csr=csr),
+            is_served(host, "RenewIdentity", csr=csr),
+            is_served(host, "FetchArtifact", sha256=host.spec.artifacts[0].sha256),
+        ]
+
+    cluster = simulate(3, 2)
+    mallory = credentials.read(cluster.add_operator("mallory", "admin")).identity
+    back_up(cluster)
+    cluster.stop_agent("cp3")
+    cluster.coordinator.publisher.update_host("cp3", key_hashes=())
+    lose_and_restore(cluster)
+    records = cluster.coordinator.records
+    records.put_settings(CoordinatorSettings(cluster.host("cp2").address))
+    assert [served(name) for name in ("cp2", "cp3")] == [[True] * 4, [False] * 4]
+    assert awaits_confirmation(Caller(identity.AGENTS, "cp2", "192.0.2.77"), records), "its key, used elsewhere"
     with pytest.raises(Unavailable):
         authorise("/kubefort.v1.FleetService/RenewIdentity", mallory.certificate, "192.0.2.77", records)
-    assert (await confirm(running)).error == ""
-    assert await served("cp-3") == [True] * 4
+    assert confirm(cluster).error == ""
+    assert served("cp3") == [True] * 4
 
 
-async def test_a_spec_reveals_no_credential_until_the_restore_is_confirmed(running: Running) -> None:
-    world = running.world
-    await running.bootstrap()
-    await back_up(running)
-    await lose_and_restore(running)
-    host, coordinator = world.host_named("w-1"), world.coordinator
-    await world.until(lambda: host.specs[-1].term > 0)
+def test_a_spec_reveals_no_credential_until_the_restore_is_confirmed(cluster):
+    back_up(cluster)
+    lose_and_restore(cluster)
+    host, coordinator = cluster.host("w1"), cluster.coordinator
+    assert host.spec.term > 0
     proxy = Proxy(http_proxy="http://user:password@proxy.example:3128")
     coordinator.publisher.update_cluster(cluster=replace(coordinator.records.require_cluster().cluster, proxy=proxy))
-    await coordinator.questions.keys.ask("w-1", (), LONG)  # a spec would be sent before this question
-    assert host.specs[-1].cluster.proxy is None
-    assert (await confirm(running)).error == ""
-    await world.until(lambda: host.specs[-1].cluster.proxy == proxy)
+    cluster.wait(60)
+    assert host.spec.cluster.proxy is None
+    assert confirm(cluster).error == ""
+    assert host.spec.cluster.proxy == proxy
 
 
-async def test_offline_host_receives_changes_made_after_restore(running: Running) -> None:
-    world = running.world
-    await running.bootstrap()
-    offline = world.host_named("w-1")
-    offline.remembers = True
-    await offline.stop()
-    await world.stop()
-    await asyncio.to_thread(take_over, world.directory / "state", "127.0.0.1")
-    await world.start()
-    world.coordinator.publisher.update_host("w-1", ignored_checks=("Mem",))
-    offline.start()
-    await world.until(lambda: offline.specs[-1].ignored_checks == ("Mem",))
+def test_offline_host_receives_changes_made_after_restore(cluster):
+    cluster.stop_agent("w1")
+    with coordinator_stopped(cluster) as state:
+        take_over(state, ADDRESS)
+    cluster.coordinator.publisher.update_host("w1", ignored_checks=("Mem",))
+    cluster.start_agent("w1")
+    assert cluster.host("w1").spec.ignored_checks == ("Mem",)
 
 
-def hello_with_undecodable_spec(term: int, generation: int) -> fleet_pb2.ConnectRequest:
-    spec = b'{"fieldOfANewerVersion": true}'
-    hello = fleet_pb2.Hello(protocol=1, time=time.time(), term=term, generation=generation, spec=spec)
-    return fleet_pb2.ConnectRequest(hello=hello)
+async def connect_with_undecodable_spec(cluster, answers, *, term, generation):
+    """Connect as w1, and collect the coordinator's answers."""
+
+    async def messages():
+        spec = b'{"fieldOfANewerVersion": true}'
+        hello = fleet_pb2.Hello(protocol=1, time=cluster.now, term=term, generation=generation, spec=spec)
+        yield fleet_pb2.ConnectRequest(hello=hello)
+        await asyncio.Event().wait()
+
+    stub = FleetServiceStub(cluster.simulation.channel(cluster.host("w1").certificate, [ADDRESS]))
+    async for answer in stub.Connect(messages()):
+        answers.append(answer)
 
 
-async def test_superseded_coordinator_is_fenced_even_if_it_cannot_decode_the_spec(running: Running) -> None:
-    await running.bootstrap()
-    host = running.world.host_named("w-1")
-    await host.stop()
-    async with host.stub() as stub:
-        call = stub.Connect()
-        await call.write(hello_with_undecodable_spec(term=1, generation=1))
-        with pytest.raises(grpc.aio.AioRpcError):
-            await call.read()
-    assert "CoordinatorReplaced" in [event.reason for event in await events(running)]
+def test_superseded_coordinator_is_fenced_even_if_it_cannot_decode_the_spec(cluster):
+    answers = []
+    cluster.stop_agent("w1")
+    with pytest.raises(grpc.aio.AioRpcError, match="restored from a backup"):
+        cluster.do(connect_with_undecodable_spec(cluster, answers, term=1, generation=1))
+    assert answers == []
+    assert "CoordinatorReplaced" in [event.reason for event in cluster.events()]
 
 
-async def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_newer_one(running: Running) -> None:
-    world = running.world
-    await running.bootstrap()
-    host = world.host_named("w-1")
-    await host.stop()
-    await world.stop()
-    await asyncio.to_thread(take_over, world.directory / "state", "127.0.0.1")
-    await world.start()
-    async with host.stub() as stub:
-        call = stub.Connect()
-        await call.write(hello_with_undecodable_spec(term=0, generation=500))
-        await world.until(lambda: world.coordinator.terms.diverged_fields("w-1") == ["spec"])
-        await running.start("force-sync", ForceSyncArguments("w-1"))
-        assert (await call.read()).routes
-        first = document.decode((await call.read()).spec, NodeSpec, "spec")
-    assert first.generation == 501
+def test_restored_coordinator_withholds_its_spec_if_it_cannot_decode_a_newer_one(cluster):
+    answers = []
+    cluster.stop_agent("w1")
+    with coordinator_stopped(cluster) as state:
+        take_over(state, ADDRESS)
+    cluster.simulation.loop.create_task(connect_with_undecodable_spec(cluster, answers, term=0, generation=500))
+    cluster.wait()
+    assert (cluster.coordinator.terms.diverged_fields("w1"), answers) == (["spec"], [])
+    cluster.start("force-sync", ForceSyncArguments("w1"))
+    routes, spec = answers
+    assert routes.routes
+    assert document.decode(spec.spec, NodeSpec, "spec").generation == 501

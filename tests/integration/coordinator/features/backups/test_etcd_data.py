@@ -1,6 +1,5 @@
 """etcd comes back with older data, or as a new cluster. The members are real, and their directories are swapped."""
 
-import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -12,18 +11,14 @@ from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 from kubefort.pki import identity
 from kubefort.system import files
-from kubefort.system.supervisor import Supervisor
 from kubefort_coordinator.core.api.fleet_view import without_hosts
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.backups import etcd_data, snapshots
-from kubefort_coordinator.features.backups.feature import Backups
 from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import setup
 
 from tests.explore.bundles import bundle
-from tests.support.coordinator.running import Running
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members
 from tests.support.servers.processes import eventually
@@ -118,28 +113,18 @@ async def test_a_coordinator_from_an_older_backup_expects_no_more_than_it_knows(
     assert await site.errors() == []
 
 
-async def test_nothing_is_scheduled_until_the_data_is_accepted(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await running.bootstrap()
-    world, asked = running.world, list[str]()
-    coordinator = world.coordinator
-    assert (await running.start("accept-etcd-data", AcceptEtcdDataArguments())).id == "", "there is nothing to accept"
-    running.fakes.etcd.keys.clear()
+def test_nothing_is_scheduled_until_the_data_is_accepted(cluster):
+    cluster.start_controller("scheduler")
+    cluster.wait(60)
+    assert cluster.start("accept-etcd-data", AcceptEtcdDataArguments()).id == "", "there is nothing to accept"
+    cluster.etcd.data.keys.clear()
+    cluster.api.remove("daemonsets", "kube-proxy", "kube-system")
+    cluster.wait(3600)
+    assert cluster.coordinator.records.require_cluster().data_problem
+    assert cluster.operation().kind == "bootstrap"
 
-    async def due(_: Coordinator) -> None:
-        asked.append(coordinator.records.require_cluster().data_problem)
-
-    monkeypatch.setattr(Backups, "schedule", {"etcd-snapshot": due})
-    coordinator.memory(Supervisor).time_scale = 0.001
-    loop = asyncio.create_task(scheduler.Scheduler(coordinator, world.server.runner).run())
-    try:
-        await world.until(lambda: bool(coordinator.records.require_cluster().data_problem))
-        running.fakes.kubernetes.objects.clear()
-        state = await running.end((await running.start("accept-etcd-data", AcceptEtcdDataArguments())).id)
-        await world.until(lambda: bool(asked))
-    finally:
-        loop.cancel()
-    assert (state.status, {*asked}) == ("succeeded", {""})
-    assert all("kubelet" in host.restarts for host in coordinator.records.hosts())
-    assert "DaemonSet" in {each["kind"] for each in running.fakes.kubernetes.objects}
+    assert cluster.run("accept-etcd-data", AcceptEtcdDataArguments()).status == "succeeded"
+    cluster.wait(60)
+    assert (cluster.operation().kind, cluster.operation().status) == ("etcd-snapshot", "succeeded")
+    assert all("kubelet" in host.spec.restarts for host in cluster.hosts)
+    assert cluster.api.get("daemonsets", "kube-proxy", "kube-system")

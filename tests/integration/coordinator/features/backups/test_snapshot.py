@@ -3,11 +3,11 @@
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-import grpc.aio
 import pytest
-from kubefort.errors import KubefortError, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.model.operations.etcd_operation import SnapshotArguments, VerifySnapshotArguments
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
+from kubefort.system import etcdutl
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.features.backups import backup_file, schedule, snapshot_contents, snapshots
@@ -15,7 +15,6 @@ from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, requir
 from kubefort_coordinator.features.registry import with_features
 
 from tests.explore.bundles import bundle
-from tests.support.coordinator.running import CONTROL_PLANES, Running
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members
 from tests.support.servers.processes import eventually
@@ -104,33 +103,41 @@ async def test_a_damaged_snapshot_is_marked_bad_and_kept_until_it_expires(real: 
     assert files(real) == [fourth.artifact.name, fifth.artifact.name]
 
 
-async def test_snapshots_are_replicated_to_every_control_plane_host(
-    running: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await running.bootstrap()
-    assert not schedule.snapshot_due(running.world.coordinator)
-    monkeypatch.setattr(schedule, "FIRST_AFTER_S", 0.0)
-    assert schedule.snapshot_due(running.world.coordinator)
-    state = await running.end((await running.start("etcd-snapshot", SnapshotArguments("before"))).id)
-    assert (state.status, state.error) == ("succeeded", "")
-    coordinator = running.world.coordinator
-    assert [state.requested_by] == [f"operator/{each.name}" for each in coordinator.records.operators()]
+async def test_a_failing_verifier_does_not_mark_an_intact_snapshot_bad(real, tmp_path, monkeypatch):
+    record, tool = await snapshots.create(real), tmp_path / "failing-etcdutl"
+    monkeypatch.setattr(snapshots, "restore_tool", lambda _: tool)
+    monkeypatch.setattr(etcdutl, "TIMEOUT_S", 0.3)
+    no_space = "echo no space left on device >&2; exit 1"
+    for script in ("kill -KILL $$", "kill -TERM $$", no_space, "sleep 60", "echo garbage"):
+        tool.write_text(f"#!/bin/sh\n{script}\n")
+        tool.chmod(0o755)
+        with pytest.raises(KubefortError):
+            await snapshots.verify(real, record)
+        assert require_snapshot(real.records, record.name) == record, script
+
+
+def test_snapshots_are_replicated_to_every_control_plane_host(simulate):
+    cluster = simulate(3, 2)
+    cluster.use_real("kubefort_coordinator.features.backups.snapshots.check")
+    coordinator = cluster.coordinator
+    assert not schedule.snapshot_due(coordinator)
+    cluster.wait(schedule.FIRST_AFTER_S)
+    assert schedule.snapshot_due(coordinator)
+    state = cluster.run("etcd-snapshot", SnapshotArguments("before"))
+    assert (state.status, state.error, state.requested_by) == ("succeeded", "", "operator/admin")
     assert not schedule.snapshot_due(coordinator)
     (record,) = SNAPSHOT_TABLE.all(coordinator.records)
-    given = {host.name: host.specs[-1].snapshots for host in running.world.hosts}
-    assert given == {**dict.fromkeys(CONTROL_PLANES, (record.artifact,)), "w-1": ()}
-    state = await running.end((await running.start("etcd-snapshot-verify", VerifySnapshotArguments("before"))).id)
-    assert state.status == "succeeded"
+    assert [host.spec.snapshots for host in cluster.hosts] == [(record.artifact,)] * 3 + [()] * 2
+    assert cluster.run("etcd-snapshot-verify", VerifySnapshotArguments("before")).status == "succeeded"
     snapshots.path(coordinator, record).unlink()
-    state = await running.end((await running.start("etcd-snapshot-verify", VerifySnapshotArguments("before"))).id)
+    state = cluster.run("etcd-snapshot-verify", VerifySnapshotArguments("before"))
     assert (state.status, "is missing" in state.error) == ("failed", True)
     assert schedule.snapshot_due(coordinator)
 
 
-async def test_argument_of_one_operator_cannot_control_the_terminal_of_another(running: Running) -> None:
-    await running.bootstrap()
-    state = await running.end((await running.start("etcd-snapshot", SnapshotArguments(file="/\x1b[2J"))).id)
+def test_argument_of_one_operator_cannot_control_the_terminal_of_another(cluster):
+    state = cluster.run("etcd-snapshot", SnapshotArguments(file="/\x1b[2J"))
     assert "\\x1b[2J" in state.error
-    assert "".join((state.title, state.error, *(each.title for each in state.phases))).isprintable()
-    with pytest.raises(grpc.aio.AioRpcError, match="null byte"):
-        await running.start("etcd-snapshot", SnapshotArguments(file="/\0"))
+    assert "".join((state.title, state.error, *(phase.title for phase in state.phases))).isprintable()
+    with pytest.raises(InvalidInput, match="null byte"):
+        cluster.start("etcd-snapshot", SnapshotArguments(file="/\0"))

@@ -1,76 +1,73 @@
 """An external CA: exporting CSRs, signing them with openssl, and importing or rejecting the certificates."""
 
 from dataclasses import replace
-from pathlib import Path
 
-import grpc.aio
 import pytest
-from kubefort.errors import InvalidInput
+from kubefort.errors import InvalidInput, KubefortError
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.model.operations.operation import ImportArguments, RotateArguments
-from kubefort.model.settings.cluster import HostEntry, ProvidedCA
+from kubefort.model.settings.cluster import ProvidedCA
 from kubefort.pki import identity
 from kubefort.pki.ca import csr_for
-from kubefort.v1 import fleet_pb2
 from kubefort_coordinator.core.pki import external_ca
 
+from tests.explore.templates import bootstrap_arguments, entries
 from tests.support.cluster.external_ca import ExternalCA
-from tests.support.coordinator.running import Running, arguments
-from tests.support.coordinator.world import LONG
 
-KUBELET = Certificate("kubelet", "kubernetes", "system:node:cp-1", ("system:nodes",))
+KUBELET = Certificate("kubelet", "kubernetes", "system:node:cp1", ("system:nodes",))
 
 
 @pytest.fixture
-async def outside(running: Running, tmp_path: Path) -> ExternalCA:
-    outside = ExternalCA(tmp_path, "kubernetes")
+def outside(tmp_path):
+    return ExternalCA(tmp_path, "kubernetes")
+
+
+@pytest.fixture
+def cluster(simulate, outside):
+    cluster = simulate(0, 0)
     given = {"kubernetes": ProvidedCA(str(outside.certificate))}
-    state = await running.start(
-        "bootstrap", arguments((HostEntry("cp-1", "control-plane"),), certificate_authorities=given)
-    )
-    await running.join("cp-1", "control-plane")
-    assert (await running.end(state.id)).status == "succeeded"
-    return outside
+    cluster.start("bootstrap", bootstrap_arguments(entries(1, 0), certificate_authorities=given))
+    cluster.join("cp1", "control-plane")
+    assert cluster.finish("bootstrap").error == ""
+    return cluster
 
 
-async def request_certificate(running: Running, request: str) -> str:
+def request_certificate(cluster, request):
     """Return the certificate, or the error message."""
-    async with running.world.hosts[0].stub() as stub:
-        try:
-            message = fleet_pb2.SignCertificateRequest(name="kubelet", csr=request)  # glossary: allow
-            return str((await stub.SignCertificate(message, timeout=LONG)).certificate)
-        except grpc.aio.AioRpcError as error:
-            return str(error.details())
+    try:
+        return cluster.call("SignCertificate", cluster.host("cp1"), name="kubelet", csr=request).certificate
+    except KubefortError as error:
+        return error.message
 
 
-async def test_import_accepts_only_certificates_that_match_a_csr(running: Running, outside: ExternalCA) -> None:
-    records, request = running.world.coordinator.records, csr_for(identity.new_key(), KUBELET)
-    assert "must sign the CSR for cp-1.kubelet" in await request_certificate(running, request)
+def test_import_accepts_only_certificates_that_match_a_csr(cluster, outside, tmp_path):
+    records, request = cluster.coordinator.records, csr_for(identity.new_key(), KUBELET)
+    assert "must sign the CSR for cp1.kubelet" in request_certificate(cluster, request)
     good = outside.sign(request)
     wrong = {
-        "is not signed by": ExternalCA(running.world.directory, "other-ca").sign(request),
+        "is not signed by": ExternalCA(tmp_path, "other-ca").sign(request),
         "subject CN=admin": outside.sign(request, "-subj", "/CN=admin"),
         "extendedKeyUsage": outside.sign(request, "-copy_extensions", "none"),
         "pending CSR": outside.sign(csr_for(identity.new_key(), KUBELET)),
     }
     for words, bad in wrong.items():
-        with pytest.raises(grpc.aio.AioRpcError, match=words):
-            await running.start("import-certificates", ImportArguments({"good": good, "bad": bad}))
+        with pytest.raises(KubefortError, match=words):
+            cluster.start("import-certificates", ImportArguments({"good": good, "bad": bad}))
     assert [each.csr for each in external_ca.pending_csrs(records)] == [request]
-    await running.end((await running.start("import-certificates", ImportArguments({"good": good}))).id)
-    assert (await request_certificate(running, request), external_ca.pending_csrs(records)) == (good, ())
-    assert "must sign" in await request_certificate(running, csr_for(identity.new_key(), KUBELET))
+    cluster.run("import-certificates", ImportArguments({"good": good}))
+    assert (request_certificate(cluster, request), external_ca.pending_csrs(records)) == (good, ())
+    assert "must sign" in request_certificate(cluster, csr_for(identity.new_key(), KUBELET))
 
 
-async def test_csr_with_extra_names_is_never_exported(running: Running, outside: ExternalCA) -> None:
+def test_csr_with_extra_names_is_never_exported(cluster):
     for more in (replace(KUBELET, organizations=("system:masters",)), replace(KUBELET, dns_names=("bank.example",))):
-        assert "names or key usages" in await request_certificate(running, csr_for(identity.new_key(), more))
-    assert external_ca.pending_csrs(running.world.coordinator.records) == ()
-    with pytest.raises(grpc.aio.AioRpcError, match="external CA: kubernetes"):
-        await running.start("rotate", RotateArguments(("kubernetes",)))
+        assert "names or key usages" in request_certificate(cluster, csr_for(identity.new_key(), more))
+    assert external_ca.pending_csrs(cluster.coordinator.records) == ()
+    with pytest.raises(KubefortError, match="external CA: kubernetes"):
+        cluster.start("rotate", RotateArguments(("kubernetes",)))
 
 
-def test_invalid_ca_files_are_rejected(tmp_path: Path) -> None:
+def test_invalid_ca_files_are_rejected(tmp_path):
     root = ExternalCA(tmp_path, "root")
     (tmp_path / "chain").write_text(ExternalCA(tmp_path, "below", root).chain)
     (tmp_path / "leaf").write_text(root.sign(csr_for(identity.new_key(), KUBELET)))

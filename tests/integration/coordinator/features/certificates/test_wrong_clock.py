@@ -24,36 +24,33 @@ from kubefort_agent.core.resources.kubeconfig import parse_kubeconfig
 from kubefort_agent.system import Host
 
 from tests.support.agent.certificates import CA
-from tests.support.coordinator.records import CLUSTER
-from tests.support.coordinator.world import LONG, POLL_S, World
+from tests.support.coordinator.agent import install
+from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.wrong_clock import CERTIFICATES, DAY, HOUR, YEAR, Clock
 
 COORDINATOR, AGENT = ("-m", "kubefort_coordinator.main"), ("-m", "tests.support.wrong_clock")
+POLL_S = 0.05
+
+pytestmark = pytest.mark.e2e
 
 
 @pytest.fixture
-async def site(directory: Path) -> AsyncIterator[World]:
-    """Yield a stopped coordinator, after w-1 has enrolled. The host's files are in `directory`/root."""
-    world, root = World(directory), Host(directory / "root")
-    await world.start()
-    world.coordinator.records.put_cluster(CLUSTER)
-    host = world.host("w-1")
-    await host.enrol(await world.token("worker"))
-    assert host.identity is not None
-    host.identity.save(root.path(paths.IDENTITY))
-    files.write(root.path(paths.AGENT_CONFIG), f"coordinator: ['{world.fleet_address}']\n")
-    await world.stop()
-    yield world
-    for held in world.ports:
-        held.close()
+async def site(tmp_path: Path) -> AsyncIterator[Loopback]:
+    """Yield a stopped coordinator, after w-1 has enrolled. The host's files are in `tmp_path`/root."""
+    loopback = Loopback(tmp_path)
+    await loopback.start()
+    await install(loopback, tmp_path / "root", "w-1", "worker")
+    await loopback.stop()
+    yield loopback
+    loopback.release_ports()
 
 
-def coordinator(site: World, clock: Clock) -> contextlib.AbstractAsyncContextManager[object]:
+def coordinator(site: Loopback, clock: Clock) -> contextlib.AbstractAsyncContextManager[object]:
     ports = ("--enrolment-port", site.enrolment_port, "--fleet-port", site.fleet_port, "--no-metrics")
     return clock.python(*COORDINATOR, "--state-dir", site.directory / "state", "run", "--listen", "127.0.0.1", *ports)
 
 
-async def overview(site: World, condition: Callable[[Overview], object], who: Identity | None = None) -> Overview:
+async def overview(site: Loopback, condition: Callable[[Overview], object], who: Identity | None = None) -> Overview:
     """Wait for an overview that meets the condition. Each attempt is a new TLS connection, on the machine's clock."""
     async with asyncio.timeout(LONG):
         while True:
@@ -70,12 +67,9 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(POLL_S)
 
 
-async def doctor(site: World, clock: Clock) -> list[dict[str, str]]:
+async def doctor(site: Loopback, clock: Clock) -> list[dict[str, str]]:
     """Return the findings of `kfctl doctor`, which also renews the operator's certificate if that is due."""
-    config = site.directory / "kfctl.json"
-    if not config.exists():
-        credentials.save(config, credentials.admitted(site.fleet_address, site.operator))
-    command = ("-c", "from kfctl.main import main; main()", "--kfctl-config", config, "doctor", "-o", "json")
+    command = ("-c", "from kfctl.main import main; main()", "--kfctl-config", site.config, "doctor", "-o", "json")
     async with clock.python(*command, stdout=asyncio.subprocess.PIPE) as process:
         output, _ = await within(LONG, process.communicate())
     found: list[dict[str, str]] = json.loads(output)
@@ -87,7 +81,9 @@ def has_reported(seen: Overview) -> bool:
 
 
 @pytest.mark.parametrize("ahead_s", [2 * HOUR, 30 * YEAR, -20 * YEAR])
-async def test_coordinator_serves_as_soon_as_its_clock_is_corrected(site: World, tmp_path: Path, ahead_s: int) -> None:
+async def test_coordinator_serves_as_soon_as_its_clock_is_corrected(
+    site: Loopback, tmp_path: Path, ahead_s: int
+) -> None:
     clock = Clock(tmp_path / "clock", ahead_s)
     async with coordinator(site, clock), asyncio.timeout(LONG):
         while True:  # the server certificate is issued before the port opens
@@ -102,7 +98,7 @@ async def test_coordinator_serves_as_soon_as_its_clock_is_corrected(site: World,
 
 
 @pytest.mark.parametrize(("coordinator_s", "agent_s"), [(2 * HOUR, 0), (-5 * YEAR, 0), (0, 5 * YEAR), (0, -20 * YEAR)])
-async def test_a_wrong_clock_is_named(site: World, tmp_path: Path, coordinator_s: int, agent_s: int) -> None:
+async def test_a_wrong_clock_is_named(site: Loopback, tmp_path: Path, coordinator_s: int, agent_s: int) -> None:
     async with (
         coordinator(site, Clock(tmp_path / "a", coordinator_s)),
         Clock(tmp_path / "b", agent_s).python(*AGENT, tmp_path / "root"),
@@ -111,7 +107,7 @@ async def test_a_wrong_clock_is_named(site: World, tmp_path: Path, coordinator_s
     assert [each.hosts for each in diagnose(seen) if each.reason == "ClockSkew"] == [("w-1",)]
 
 
-async def test_doctor_names_the_clock_if_the_whole_site_has_the_same_wrong_time(site: World, tmp_path: Path) -> None:
+async def test_doctor_names_the_clock_if_the_whole_site_has_the_same_wrong_time(site: Loopback, tmp_path: Path) -> None:
     clock = Clock(tmp_path / "clock", 2 * HOUR)
     async with coordinator(site, clock), clock.python(*AGENT, tmp_path / "root"):
         await overview(site, has_reported)
@@ -121,7 +117,9 @@ async def test_doctor_names_the_clock_if_the_whole_site_has_the_same_wrong_time(
 
 
 @pytest.mark.parametrize("coordinator_s", [300 * DAY, -5 * YEAR])
-async def test_a_renewal_by_a_wrong_clock_locks_no_client_out(site: World, tmp_path: Path, coordinator_s: int) -> None:
+async def test_a_renewal_by_a_wrong_clock_locks_no_client_out(
+    site: Loopback, tmp_path: Path, coordinator_s: int
+) -> None:
     ahead, wrong = Clock(tmp_path / "ahead", 300 * DAY), Clock(tmp_path / "wrong", coordinator_s)
     place = Host(tmp_path / "root").path(paths.IDENTITY)
     before = Identity.load(place)
@@ -139,7 +137,9 @@ async def test_a_renewal_by_a_wrong_clock_locks_no_client_out(site: World, tmp_p
             assert (await overview(site, has_reported, operator)).hosts[0].identity == "valid"
 
 
-async def test_a_fleet_ca_from_a_clock_that_was_ahead_works_after_the_correction(site: World, tmp_path: Path) -> None:
+async def test_a_fleet_ca_from_a_clock_that_was_ahead_works_after_the_correction(
+    site: Loopback, tmp_path: Path
+) -> None:
     site.directory = tmp_path / "other"
     clock, answer = Clock(tmp_path / "clock", 5 * YEAR), tmp_path / "answer"
     options = ("--address", "127.0.0.1", "--operator-csr", tmp_path / "request", "--operator-cert-out", answer)
@@ -162,7 +162,7 @@ def validity(host: Host) -> list[tuple[float, float]]:
     return found
 
 
-async def test_a_control_plane_host_alone_follows_each_step_of_its_clock(site: World, tmp_path: Path) -> None:
+async def test_a_control_plane_host_alone_follows_each_step_of_its_clock(site: Loopback, tmp_path: Path) -> None:
     host, clock = Host(tmp_path / "root"), Clock(tmp_path / "clock", 2 * HOUR)
     ca = CertificateAuthority.from_key(identity.new_key(), "kubernetes")
     files.write(host.path(CA), ca.certificate)

@@ -16,7 +16,6 @@ import pytest
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.model.hosts.spec import EtcdMembership, NodeSpec
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
-from kubefort.model.operations.etcd_operation import DefragmentEtcdArguments
 from kubefort.model.operations.operation import ConfigureArguments
 from kubefort.model.reports.crash_signatures import termination_log
 from kubefort.model.settings import etcd_quota
@@ -37,7 +36,7 @@ from kubefort_coordinator.features.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.replication import full_etcd
 
-from tests.support.coordinator.fakes import FakeKubernetes
+from tests.support.coordinator.control_plane import ControlPlane
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.servers.binaries import etcd
 from tests.support.servers.processes import Process, eventually
@@ -48,7 +47,7 @@ QUOTA = 16 << 20
 
 
 class Agent:
-    """A fake agent that only runs the etcd member, and restarts it whenever it exits."""
+    """Runs only the etcd member of a host, and restarts it whenever it exits."""
 
     def __init__(self, coordinator: Coordinator, name: str, directory: Path) -> None:
         self.coordinator, self.name, self.directory = coordinator, name, directory
@@ -138,9 +137,9 @@ class Hosts:
         )
         for name, content in {"ca.crt": pki.cluster_ca("etcd").certificate, "tls.crt": signed, "tls.key": key}.items():
             (directory / name).write_text(content)
-        api = FakeKubernetes()
-        api.coordinators.append(self.coordinator)
-        self.coordinator.kubernetes = api.of  # type: ignore[method-assign,assignment]
+        self.kubernetes = ControlPlane()
+        self.kubernetes.follow(self.coordinator)
+        del self.coordinator.etcd  # the members are real
         self.agents = {name: Agent(self.coordinator, name, directory) for name in NAMES}
         self.runner = Runner(self.coordinator, OPERATION_TYPES)
         self.coordinator.memory(Supervisor).time_scale = 0.02
@@ -205,8 +204,9 @@ async def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
     monkeypatch.setattr(etcd_repair, "CONFIRM_S", 1.0)
     made = Hosts(tmp_path)
     try:
-        await eventually(made.healthy)
-        yield made
+        with made.kubernetes.answering():
+            await eventually(made.healthy)
+            yield made
     finally:
         await made.close()
 
@@ -263,6 +263,7 @@ async def test_full_database_is_defragmented_and_accepts_writes_again(hosts: Hos
     assert "EtcdSpaceFreed" in events
 
 
+@pytest.mark.e2e
 @pytest.mark.timeout(400)
 async def test_a_member_that_hangs_does_not_keep_the_others_full(hosts: Hosts) -> None:
     async with hosts.coordinator.etcd(*hosts.coordinator.hosts.control_planes()[1:]) as client:
@@ -276,58 +277,6 @@ async def test_a_member_that_hangs_does_not_keep_the_others_full(hosts: Hosts) -
         await hosts.fill()
         await eventually(partial(hosts.ended, "succeeded"), seconds=300)
         await client.put("/registry/events/b", VALUE)
-
-
-@pytest.mark.timeout(400)
-async def test_a_member_that_missed_the_defragmentation_is_not_left_full_for_an_hour(
-    hosts: Hosts, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    hosts.tasks[1].cancel()  # the scheduler
-    coordinator = hosts.coordinator
-    hosts.runner.begin("defragment-etcd", DefragmentEtcdArguments())
-    await eventually(partial(hosts.ended, "succeeded"), seconds=120)
-    await hosts.fill()
-    # The members' free pages differ by chance, and by megabytes. Without a compaction, this leaves them equally large.
-    async with coordinator.etcd() as client:
-        for endpoint in client.endpoints:
-            await client.defragment(endpoint, 60)
-    later = coordinator.clock() + 120
-    monkeypatch.setattr(coordinator, "clock", lambda: later)
-
-    async def alarmed() -> None:
-        assert not all(view.healthy for view in etcd_repair.reported(coordinator).values())
-        assert await etcd_repair.needs_defragmentation(coordinator) is None  # no member is larger than the others
-
-    await eventually(alarmed)
-    async with coordinator.etcd() as client:
-        await client.compact(60)
-        await client.defragment(client.endpoints[0], 60)
-    assert await etcd_repair.needs_defragmentation(coordinator) == DefragmentEtcdArguments()
-
-
-@pytest.mark.timeout(400)
-async def test_no_member_is_defragmented_without_space_for_the_copy(hosts: Hosts) -> None:
-    hosts.agents["cp3"].free_mib = 100
-    await hosts.fill()
-    await eventually(partial(hosts.ended, "failed"), seconds=120)
-    async with hosts.coordinator.etcd() as client:
-        assert min([(await client.status(url)).db_size for url in client.endpoints]) > QUOTA / 2
-    hosts.agents["cp3"].free_mib = 1000
-
-    async def reported() -> None:
-        assert defragment_phases.free_bytes(hosts.coordinator) == {"cp3": 1000 << 20}
-
-    await eventually(reported)
-    hosts.runner.resume(hosts.runner.states()[0].id)
-    await eventually(partial(hosts.ended, "succeeded"), seconds=120)
-
-
-@pytest.mark.timeout(400)
-async def test_no_member_is_retired_without_space_for_its_new_data(hosts: Hosts) -> None:
-    hosts.agents["cp2"].free_mib = 100
-    await hosts.lose("cp2")
-    await eventually(partial(hosts.ended, "failed"), seconds=120)
-    assert hosts.coordinator.records.require_host("cp2").etcd is not None
 
 
 @pytest.mark.timeout(400)

@@ -1,30 +1,25 @@
 """One backup brings back the whole cluster on a new host, from a file or from an S3 server on loopback (moto)."""
 
 import contextlib
+import datetime
 import gzip
 import shutil
 import tarfile
-import time
-from pathlib import Path
-from typing import Any
 
-import grpc
 import pytest
 from kubefort.config.validation import validate
-from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
 from kubefort.model.hosts.spec import RebootSpec
-from kubefort.model.hosts.status import Facts
 from kubefort.model.network.bgp import Bgp, BgpPeer
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import ConfigureArguments, StoreArguments
-from kubefort.model.operations.restore import RestoreClusterArguments, RestorePlan, RestoreRequest
+from kubefort.model.operations.restore import RestoreClusterArguments, RestoreRequest
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, VirtualIP
 from kubefort.model.settings.host_files import secret_name, sources
 from kubefort.pki import identity
-from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.api.authorization import Caller, awaits_confirmation
 from kubefort_coordinator.core.checks import replication
 from kubefort_coordinator.core.context import Coordinator
@@ -41,120 +36,161 @@ from kubefort_coordinator.features.backups import (
     snapshots_s3,
 )
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
-from kubefort_coordinator.features.backups.s3 import Bucket, S3Object
+from kubefort_coordinator.features.backups.s3 import Bucket
 from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.restore import prepare as restore_cluster
 from kubefort_coordinator.main import setup
 from msgspec.structs import replace
 
+from tests.explore import rpc
 from tests.explore.bundles import bundle
+from tests.explore.host import Host
+from tests.explore.objects import pod
+from tests.explore.restores import (
+    KEY,
+    PUBLIC,
+    admit_root,
+    confirm,
+    coordinator_stopped,
+    enrol_with_empty_disk,
+    forge,
+    lose_hosts,
+)
+from tests.explore.simulation import VIP
+from tests.explore.templates import NEW, OLD
 from tests.support.coordinator.kinds import OPERATION_TYPES
-from tests.support.coordinator.operators import add_operator, status_of
-from tests.support.coordinator.restores import admit_root, confirm, forge
-from tests.support.coordinator.running import CONTROL_PLANES, Running
 from tests.support.kfctl.fixes import findings
 from tests.support.servers import s3
 
-KEY = encryption.new_key()
-PUBLIC = encryption.public_key(KEY)
+CONTROL_PLANES = ("cp1", "cp2", "cp3")
+LEASE = b"/registry/masterleases/192.0.2.1"
 
 
 @pytest.fixture
-async def cluster(running: Running, monkeypatch: pytest.MonkeyPatch) -> Running:
-    """Three control-plane hosts at 192.0.2.1 to .3, and a worker. A backup gets its snapshot from the fake etcd."""
-    await running.bootstrap()
-    monkeypatch.setattr(Coordinator, "etcd", lambda *_: running.fakes.etcd)
-    for host in running.world.hosts:
-        host.remembers = True
-    return running
+def cluster(simulate):
+    """Return three control-plane hosts at 192.0.2.1 to .3, and a worker."""
+    return simulate(3, 1, vip=None)
 
 
-def change(cluster: Running, **settings: Any) -> None:
-    coordinator = cluster.world.coordinator
+@pytest.fixture(scope="module")
+def server():
+    with s3.serving() as settings:
+        yield settings
+
+
+@pytest.fixture
+def store(server, monkeypatch):
+    """Yield an empty store, for which the user has keys."""
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.setenv(name, "kubefort")
+    yield server
+    s3.empty(server)
+
+
+def change(cluster, **settings):
+    coordinator = cluster.coordinator
     coordinator.publisher.update_cluster(cluster=replace(coordinator.records.require_cluster().cluster, **settings))
 
 
-async def back_up(cluster: Running, name: str = "backup.tar") -> str | None:
-    return await backup.save(cluster.world.coordinator.directory, cluster.world.directory / name, PUBLIC)
+def join_w2(cluster):
+    cluster.join("w2")
+    assert cluster.finish().error == ""
 
 
-async def prepare(cluster: Running, name: str = "new1", address: str = "192.0.2.9", **changes: Any) -> RestorePlan:
-    directory = cluster.world.directory
-    facts, network = Facts(name, "new-machine", address), f"{address.rpartition('.')[0]}.0/24"
+def back_up(cluster, name="backup.tar"):
+    return cluster.do(backup.save(cluster.coordinator.directory, cluster.directory / name, PUBLIC))
+
+
+def prepare(cluster, name="new1", address="192.0.2.9", **changes):
+    directory = cluster.directory
+    if not (directory / "bundle").exists():
+        bundle(directory / "bundle", OLD)
+    facts, network = new_machine(name, address).facts, f"{address.rpartition('.')[0]}.0/24"
     request = RestoreRequest(str(directory / "backup.tar"), facts, (network,), (str(directory / "bundle"),))
     shutil.rmtree(directory / "prepared", ignore_errors=True)
-    return await restore_cluster.prepare(directory / "prepared", replace(request, **changes), KEY)
+    return cluster.do(restore_cluster.prepare(directory / "prepared", replace(request, **changes), KEY))
 
 
-async def restore(cluster: Running, plan: RestorePlan) -> None:
-    """Lose the control plane, and do what kfctl does with a plan. The worker is away until the restore has ended."""
-    world, facts = cluster.world, plan.request.facts
-    for host in world.hosts:
-        await host.stop()
-    await world.stop()
-    (world.directory / "state").rename(world.directory / "lost")
-    (world.directory / "prepared").rename(world.directory / "state")
-    await world.start()
-    admit_root(world)
-    world.hosts[:] = [world.host_named("w-1")]
-    new = world.host(facts.hostname, address=facts.address, machine_id=facts.machine_id)
-    assert (await new.enrol(await world.token(host=new.name), bare=True)).operation_id == "", "no join may start"
-    new.start()
-    assert (await cluster.end(plan.operation)).error == ""
+def new_machine(name, address):
+    return Host(name, address, other_facts={"machine_id": "new-machine"})
 
 
-@pytest.mark.parametrize(("name", "address"), [("new1", "192.0.2.9"), ("cp-2", "192.0.2.9"), ("new1", "192.0.2.1")])
-async def test_the_new_host_replaces_the_control_plane(cluster: Running, name: str, address: str) -> None:
-    assert await back_up(cluster) is None
-    cidrs = cluster.world.coordinator.publisher.spec("cp-2").node.pod_cidrs
-    cluster.fakes.kubernetes.pods.append({"metadata": {"name": "a", "namespace": "b"}, "spec": {"nodeName": "cp-3"}})
-    plan = await prepare(cluster, name, address)
-    await restore(cluster, plan)
-    coordinator = cluster.world.coordinator
-    assert ([each.name for each in coordinator.hosts.members()], plan.workers) == (["w-1", name], ("w-1",))
-    assert ({*cluster.fakes.kubernetes.deleted}, cluster.fakes.kubernetes.pods) == ({*CONTROL_PLANES} - {name}, [])
-    spec, (snapshot,) = coordinator.publisher.spec(name), snapshots.usable(coordinator)
-    sources = {each.etcd.restore.snapshot for each in cluster.world.hosts[-1].specs if each.etcd and each.etcd.restore}
-    assert (sources, spec.cluster.endpoint) == ({snapshot.data}, f"{address}:6443")
-    assert (spec.node.pod_cidrs == cidrs) == (name == "cp-2"), "the pod CIDR of a Node is immutable"
+def lose_control_plane(cluster):
+    """The workers are away until the restore has ended."""
+    cluster.stop_agent(*(host.name for host in cluster.hosts))
+    lose_hosts(cluster, *(host.name for host in cluster.hosts if host.spec.is_control_plane))
+
+
+def start_restore(cluster, plan):
+    """Do what kfctl does with a plan, and return the new host."""
+    with coordinator_stopped(cluster) as state:
+        shutil.rmtree(state)
+        (cluster.directory / "prepared").rename(state)
+    admit_root(cluster)
+    host = new_machine(plan.request.facts.hostname, plan.request.facts.address)
+    assert enrol_with_empty_disk(cluster, host) == "", "no join may start"
+    return host
+
+
+def restore(cluster, plan):
+    lose_control_plane(cluster)
+    start_restore(cluster, plan)
+    assert cluster.finish(plan.operation).error == ""
+
+
+@pytest.mark.parametrize(("name", "address"), [("new1", "192.0.2.9"), ("cp2", "192.0.2.9"), ("new1", "192.0.2.1")])
+def test_the_new_host_replaces_the_control_plane(cluster, name, address):
+    cluster.api.add(pod("a", "cp3"))
+    cluster.etcd.data.keys[LEASE] = b"", 1
+    assert back_up(cluster) is None
+    cidrs = cluster.host("cp2").spec.node.pod_cidrs
+    plan = prepare(cluster, name, address)
+    restore(cluster, plan)
+    coordinator, host = cluster.coordinator, cluster.host(name)
+    assert ([member.name for member in coordinator.hosts.members()], plan.workers) == (["w1", name], ("w1",))
+    assert {write.name for write in cluster.writes if str(write).startswith("DELETE nodes")} == {*CONTROL_PLANES} - {
+        name
+    }
+    assert (cluster.api.get("pods", "a", "default"), LEASE in cluster.etcd.data.keys) == (None, False)
+    (snapshot,) = snapshots.usable(coordinator)
+    sources = {spec.etcd.restore.snapshot for spec in host.specs if spec.etcd and spec.etcd.restore}
+    assert (sources, host.spec.cluster.endpoint) == ({snapshot.data}, f"{address}:6443")
+    assert (host.spec.node.pod_cidrs == cidrs) == (name == "cp2"), "the pod CIDR of a Node is immutable"
     assert not coordinator.records.is_unconfirmed()
     with pytest.raises(Refused):
         OPERATION_TYPES["restore"].admission.check(RestoreClusterArguments(name), coordinator)
 
 
-async def test_the_operators_of_a_restored_cluster_wait_for_root(cluster: Running) -> None:
-    async def may_act(who: Any) -> bool:
-        async with world.control(who) as stub:
-            status = await status_of(stub.CreateToken(control_pb2.CreateTokenRequest(role="control-plane")))
-        return status is grpc.StatusCode.OK
+def test_the_operators_of_a_restored_cluster_wait_for_root(cluster):
+    def may_act(who):
+        try:
+            return bool(cluster.call("CreateToken", who, role="control-plane").token)
+        except Refused:
+            return False
 
-    async def advice() -> list[Any]:
-        async with world.control(alice) as stub:
-            overview = document.decode(
-                (await stub.GetOverview(control_pb2.GetOverviewRequest())).overview, Overview, ""
-            )
-        return [(each.reason, each.severity) for each in findings(overview) if each.reason.endswith("NotConfirmed")]
+    def advice():
+        overview = document.decode(cluster.call("GetOverview", alice).overview, Overview, "")
+        return [(one.reason, one.severity) for one in findings(overview) if one.reason.endswith("NotConfirmed")]
 
-    world = cluster.world
-    alice, mallory = (add_operator(world, name, "admin") for name in ("alice", "mallory"))
-    await back_up(cluster)
-    await restore(cluster, await prepare(cluster))
-    assert not world.coordinator.records.is_unconfirmed(), "snapshots and repairs do not wait"
-    assert [await may_act(each) for each in (alice, mallory, world.operator)] == [False, False, True]
-    assert await advice() == [("OperatorsNotConfirmed", "warning")]
-    callers = (Caller(identity.AGENTS, name, "192.0.2.77") for name in ("new1", "w-1"))
-    assert [awaits_confirmation(each, world.coordinator.records) for each in callers] == [False, True]
-    async with world.control(mallory) as stub:
-        confirmation = control_pb2.StartOperationRequest(kind="confirm-restore", arguments=b"{}")
-        assert await status_of(stub.StartOperation(confirmation)) is grpc.StatusCode.PERMISSION_DENIED
-    operators.set_role(world.coordinator.records, "mallory", None, force=False, dry_run=False)
-    assert (await confirm(cluster)).error == ""
-    assert (await may_act(alice), await may_act(mallory), await advice()) == (True, False, [])
+    alice, mallory = (cluster.add_operator(name, "admin") for name in ("alice", "mallory"))
+    back_up(cluster)
+    restore(cluster, prepare(cluster))
+    records = cluster.coordinator.records
+    assert not records.is_unconfirmed(), "snapshots and repairs do not wait"
+    assert [may_act(who) for who in (alice, mallory, cluster.admin_config)] == [False, False, True]
+    assert advice() == [("OperatorsNotConfirmed", "warning")]
+    callers = (Caller(identity.AGENTS, name, "192.0.2.77") for name in ("new1", "w1"))
+    assert [awaits_confirmation(caller, records) for caller in callers] == [False, True]
+    with pytest.raises(Refused):
+        cluster.call("StartOperation", mallory, kind="confirm-restore", arguments=b"{}")
+    operators.set_role(records, "mallory", None, force=False, dry_run=False)
+    assert confirm(cluster).error == ""
+    assert (may_act(alice), may_act(mallory), advice()) == (True, False, [])
 
 
-async def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster: Running) -> None:
+def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster):
     """The key that root shares on several coordinators is in the backup too, so root could not confirm there."""
-    coordinator = cluster.world.coordinator
+    coordinator = cluster.coordinator
     coordinator.records.put_settings(CoordinatorSettings("192.0.2.1"))
     before = replication.blocker(coordinator)
     OPERATION_TYPES["store"].admission.check(StoreArguments("etcd"), coordinator)
@@ -165,345 +201,335 @@ async def test_one_coordinator_runs_until_the_operators_are_confirmed(cluster: R
 
 
 @pytest.mark.parametrize("removed", [False, True])
-async def test_a_taint_removed_with_kubectl_stays_removed_on_a_new_host(cluster: Running, removed: bool) -> None:
-    nodes = cluster.fakes.kubernetes.nodes
+def test_a_taint_removed_with_kubectl_stays_removed_on_a_new_host(cluster, removed):
     if removed:
-        nodes["cp-2"]["spec"]["taints"].clear()
-    await back_up(cluster)
-    await restore(cluster, await prepare(cluster))
-    assert bool(nodes["new1"]["spec"].get("taints")) != removed
+        cluster.api.patch("nodes", cluster.node("cp2"), {"spec": {"taints": []}})
+    back_up(cluster)
+    restore(cluster, prepare(cluster))
+    assert bool(cluster.node("new1")["spec"].get("taints")) != removed
 
 
 @pytest.mark.parametrize("rotated", [False, True])
-async def test_a_worker_that_changed_later_is_reverted_unless_it_has_newer_keys(
-    cluster: Running, rotated: bool
-) -> None:
-    await back_up(cluster)
-    await cluster.end((await cluster.join("w-2", "worker"))[1])
+def test_a_worker_that_changed_later_is_reverted_unless_it_has_newer_keys(cluster, rotated):
+    back_up(cluster)
+    join_w2(cluster)
     change(cluster, kubelet={"maxPods": 42})
-    await cluster.world.delivered()
-    worker = cluster.world.host_named("w-1")
-    worker.specs[-1] = replace(worker.specs[-1], key_versions={"kubernetes": (2,)} if rotated else {})
-    await restore(cluster, await prepare(cluster))
-    worker.start()
-    coordinator = cluster.world.coordinator
-    await cluster.world.until(lambda: coordinator.sessions.session("w-1").connections > 0)
-    assert coordinator.terms.may_send_spec("w-1") != rotated
-    assert ("key_versions" in coordinator.terms.diverged_fields("w-1")) == rotated
+    cluster.wait(10)
+    cluster.stop_agent("w1")
+    worker = cluster.host("w1")
+    worker.spec = replace(worker.spec, key_versions={"kubernetes": (2,)} if rotated else {})
+    restore(cluster, prepare(cluster))
+    cluster.start_agent("w1")
+    coordinator = cluster.coordinator
+    assert ("maxPods" in worker.spec.cluster.kubelet) == rotated
+    assert coordinator.terms.may_send_spec("w1") != rotated
+    assert ("key_versions" in coordinator.terms.diverged_fields("w1")) == rotated
 
 
-async def test_a_host_with_a_lost_name_gets_its_bgp_peer_and_password(cluster: Running) -> None:
-    source = cluster.world.coordinator.pki.store_file(b"password")
-    peer = BgpPeer("192.0.2.254", 65001, hosts=(*CONTROL_PLANES, "w-1"), password_file=source)
+def test_a_host_with_a_lost_name_gets_its_bgp_peer_and_password(cluster):
+    source = cluster.coordinator.pki.store_file(b"password")
+    peer = BgpPeer("192.0.2.254", 65001, hosts=(*CONTROL_PLANES, "w1"), password_file=source)
     change(cluster, bgp=Bgp(65010, (peer,), announce_pod_ranges=True))
-    await back_up(cluster)
+    back_up(cluster)
     with pytest.raises(Refused) as refusal:
-        await prepare(cluster)
-    assert "cp-2" in refusal.value.hint
-    await restore(cluster, await prepare(cluster, "cp-2"))
-    (name,) = map(secret_name, sources(cluster.world.coordinator.publisher.spec("cp-2").cluster))
-    assert cluster.world.coordinator.credentials.secret(name, "cp-2") == b"password"
+        prepare(cluster)
+    assert "cp2" in refusal.value.hint
+    restore(cluster, prepare(cluster, "cp2"))
+    (name,) = map(secret_name, sources(cluster.coordinator.publisher.spec("cp2").cluster))
+    assert cluster.coordinator.credentials.secret(name, "cp2") == b"password"
 
 
-async def test_another_network_needs_new_addresses(cluster: Running) -> None:
-    cluster.world.coordinator.pki.ensure_service_key(1)
+def test_another_network_needs_new_addresses(simulate):
+    cluster = simulate(3, 1)
+    cluster.coordinator.pki.ensure_service_key(1)
     pool = ServiceLoadBalancer(("192.0.2.200-192.0.2.210",))
-    change(cluster, vip=VirtualIP("192.0.2.100"), endpoint="192.0.2.100:6443", service_load_balancer=pool)
-    await back_up(cluster)
+    change(cluster, service_load_balancer=pool)
+    back_up(cluster)
     with pytest.raises(Refused) as refusal:
-        await prepare(cluster, address="198.51.100.9")
+        prepare(cluster, address="198.51.100.9")
     assert "--vip and --service-addresses" in refusal.value.hint
-    new: dict[str, Any] = {"address": "198.51.100.9", "service_addresses": ("198.51.100.200",)}
+    new = {"address": "198.51.100.9", "service_addresses": ("198.51.100.200",)}
     with pytest.raises(InvalidInput):
-        await prepare(cluster, vip="nonsense", **new)
-    plan = await prepare(cluster, vip="198.51.100.100", **new)
-    assert (plan.spec.cluster.endpoint, plan.workers) == ("198.51.100.100:6443", ("w-1",))
-    setup(cluster.world.directory / "prepared", "198.51.100.9", None, None)
-    records = with_features(Coordinator(cluster.world.directory / "prepared")).records
-    assert (records.require_host("w-1").left_behind, records.settings().moved) == (True, True)
+        prepare(cluster, vip="nonsense", **new)
+    plan = prepare(cluster, vip="198.51.100.100", **new)
+    assert (plan.spec.cluster.endpoint, plan.workers) == ("198.51.100.100:6443", ("w1",))
+    setup(cluster.directory / "prepared", "198.51.100.9", None, None)
+    records = with_features(Coordinator(cluster.directory / "prepared")).records
+    assert (records.require_host("w1").left_behind, records.settings().moved) == (True, True)
     with pytest.raises(Refused, match="virtual IP"):
-        await prepare(cluster, address="192.0.2.100")
+        prepare(cluster, address=VIP)
 
 
-async def test_a_host_with_a_lost_address_on_lo_is_on_the_same_network(cluster: Running) -> None:
-    change(cluster, vip=VirtualIP("192.0.2.100", "eth0", transport="multicast"))
-    await back_up(cluster)
-    plan = await prepare(cluster, address="192.0.2.1", networks=("172.21.11.0/31",))
-    assert plan.spec.cluster.vip == VirtualIP("192.0.2.100", "eth0", transport="multicast")
-    with contextlib.closing(with_features(Coordinator(cluster.world.directory / "prepared"))) as restored:
-        assert not restored.records.require_host("w-1").left_behind
+def test_a_host_with_a_lost_address_on_lo_is_on_the_same_network(simulate):
+    cluster = simulate(3, 1)
+    change(cluster, vip=VirtualIP(VIP, "eth0", transport="multicast"))
+    back_up(cluster)
+    plan = prepare(cluster, address="192.0.2.1", networks=("172.21.11.0/31",))
+    assert plan.spec.cluster.vip == VirtualIP(VIP, "eth0", transport="multicast")
+    with contextlib.closing(with_features(Coordinator(cluster.directory / "prepared"))) as restored:
+        assert not restored.records.require_host("w1").left_behind
 
 
-async def test_an_external_etcd_keeps_its_data_and_three_coordinators_become_one(cluster: Running) -> None:
+def test_an_external_etcd_keeps_its_data_and_three_coordinators_become_one(simulate):
+    cluster = simulate(1, 2)
+    member = cluster.host("cp1").member
+    cluster.etcd.data.keys[LEASE] = b"", 1
+    lose_control_plane(cluster)
+    member.peer_url = "https://192.0.2.50:2380"
+    member.start("external", "3.6.13")
+    cluster.hosts.append(Host("external", "192.0.2.50", member=member))
     change(cluster, external_etcd=("https://192.0.2.50:2379",), store="etcd")
-    await back_up(cluster)
-    plan = await prepare(cluster)
-    await restore(cluster, plan)
-    assert ({each.etcd for each in cluster.world.hosts[-1].specs}, plan.spec.store_epoch) == ({None}, 0)
-    assert not [each for each in cluster.fakes.etcd.log if each.startswith("delete")]
+    back_up(cluster)
+    plan = prepare(cluster)
+    host = start_restore(cluster, plan)
+    host.member = member  # the one that its API server uses
+    assert cluster.finish(plan.operation).error == ""
+    assert ({spec.etcd for spec in host.specs}, plan.spec.store_epoch) == ({None}, 0)
+    assert LEASE in member.raft.data.keys
 
 
-async def test_the_bundle_must_have_the_version_and_another_build_pauses_the_workers(
-    cluster: Running, tmp_path: Path
-) -> None:
-    await back_up(cluster)
-    plan = await prepare(cluster, bundles=(str(bundle(tmp_path / "newer", "v1.37.0")),))
-    assert (plan.missing_bundles, plan.operation) == (("v1.36.2",), "")
-    manifest = bundle(tmp_path / "rebuilt") / "manifest.json"
-    manifest.write_text(manifest.read_text().replace("pause:v1.36.2", "pause:other"))
-    await prepare(cluster, bundles=(str(manifest.parent),))
-    assert with_features(Coordinator(cluster.world.directory / "prepared")).hosts.is_paused("w-1")
+def test_the_bundle_must_have_the_version_and_another_build_pauses_the_workers(cluster, tmp_path):
+    back_up(cluster)
+    plan = prepare(cluster, bundles=(str(bundle(tmp_path / "newer", NEW)),))
+    assert (plan.missing_bundles, plan.operation) == ((OLD,), "")
+    manifest = bundle(tmp_path / "rebuilt", OLD) / "manifest.json"
+    manifest.write_text(manifest.read_text().replace(f"pause:{OLD}", "pause:other"))
+    prepare(cluster, bundles=(str(manifest.parent),))
+    assert with_features(Coordinator(cluster.directory / "prepared")).hosts.is_paused("w1")
 
 
 @pytest.mark.parametrize("damage", ["cut", "flipped", "swapped"])
-async def test_a_damaged_backup_is_refused(cluster: Running, tmp_path: Path, damage: str) -> None:
-    await back_up(cluster)
-    file = cluster.world.directory / "backup.tar"
+def test_a_damaged_backup_is_refused(cluster, tmp_path, damage):
+    back_up(cluster)
+    file = cluster.directory / "backup.tar"
     content = bytearray(file.read_bytes())
     start = content.rindex(b"age-encryption.org/v1")
     if damage == "swapped":
         state = encryption.encrypt(backup_file.archive(backup_file.read_state(file, KEY)), PUBLIC)
         (tmp_path / "plain").write_text("other etcd data")
-        encryption.encrypt_file(tmp_path / "plain", tmp_path / "other", cluster.world.coordinator.pki.snapshot_key)
+        encryption.encrypt_file(tmp_path / "plain", tmp_path / "other", cluster.coordinator.pki.snapshot_key)
         backup_file.write(file, tmp_path / "other", state)
     else:
         content[start + 20] ^= 1
         file.write_bytes(content[: start + 20] if damage == "cut" else content)
     with pytest.raises(InvalidInput, match=f"{file} is damaged"):
-        await prepare(cluster, bundles=())  # a dry run has no bundle, and a real one should not download it first
+        prepare(cluster, bundles=())  # a dry run has no bundle, and a real one should not download it first
 
 
-async def test_a_full_disk_is_reported_before_the_backup_is_unpacked(
-    cluster: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await back_up(cluster)
+def test_a_full_disk_is_reported_before_the_backup_is_unpacked(cluster, monkeypatch):
+    back_up(cluster)
     monkeypatch.setattr(disk_space, "RESERVE_BYTES", 1 << 60)
     with pytest.raises(KubefortError, match="MiB free"):
-        await prepare(cluster)
-    assert not [*(cluster.world.directory / "prepared").iterdir()]
+        prepare(cluster)
+    assert not [*(cluster.directory / "prepared").iterdir()]
 
 
-async def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup(cluster: Running) -> None:
-    publisher = cluster.world.coordinator.publisher
-    await cluster.end((await cluster.join("w-2", "worker"))[1])
-    publisher.update_host("w-2", leaving=True)
+def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup(cluster):
+    publisher = cluster.coordinator.publisher
+    join_w2(cluster)
+    publisher.update_host("w2", leaving=True)
+    cluster.stop_agent("w1")
     reboot = RebootState("updating", RebootSpec(1, "update"))
-    publisher.update_host("w-1", reboot=reboot, containerd="2.2.0")
-    await back_up(cluster)
-    assert (await prepare(cluster)).workers == ("w-1",)
-    spec = with_features(Coordinator(cluster.world.directory / "prepared")).publisher.spec("w-1")
+    publisher.update_host("w1", reboot=reboot, containerd="2.2.0")
+    back_up(cluster)
+    assert (prepare(cluster)).workers == ("w1",)
+    spec = with_features(Coordinator(cluster.directory / "prepared")).publisher.spec("w1")
     assert (spec.reboot, spec.containerd) == (None, "")
 
 
-async def test_without_etcd_a_backup_warns_and_replaces_no_file(
-    cluster: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def down() -> None:
-        raise Unavailable("etcd does not respond")
+def test_without_etcd_a_backup_warns_and_replaces_no_file(cluster):
+    def down(*_):
+        raise rpc.failure("Connection refused")
 
-    coordinator, members = cluster.world.coordinator, cluster.fakes.etcd.members
-    monkeypatch.setattr(cluster.fakes.etcd, "members", down)
+    coordinator, etcd = cluster.coordinator, cluster.etcd
+    etcd.intercept = down
     with pytest.raises(Refused):
-        await back_up(cluster)
-    file = cluster.world.directory / "backup.tar"
-    assert await backup.save(coordinator.directory, file, PUBLIC, allow_missing_etcd_data=True)
+        back_up(cluster)
+    file = cluster.directory / "backup.tar"
+    assert cluster.do(backup.save(coordinator.directory, file, PUBLIC, allow_missing_etcd_data=True))
     with pytest.raises(Refused, match="no etcd snapshot"):
-        await prepare(cluster)
+        prepare(cluster)
     with pytest.raises(Refused):
-        await back_up(cluster)
+        back_up(cluster)
     file.unlink()
-    monkeypatch.setattr(cluster.fakes.etcd, "members", members)
-    await snapshots.create(coordinator, "earlier")
-    monkeypatch.setattr(cluster.fakes.etcd, "members", down)
-    assert "earlier" in str(await back_up(cluster))
-    assert any("earlier" in step for step in (await prepare(cluster)).steps)
+    etcd.intercept = None
+    cluster.do(snapshots.create(coordinator, "earlier"))
+    etcd.intercept = down
+    assert "earlier" in str(back_up(cluster))
+    assert any("earlier" in step for step in (prepare(cluster)).steps)
 
 
-async def test_a_backup_is_also_a_snapshot_for_the_running_cluster(cluster: Running) -> None:
-    await back_up(cluster)
-    assert (await snapshots.add(cluster.world.coordinator, cluster.world.directory / "backup.tar")).verified
+def test_a_backup_is_also_a_snapshot_for_the_running_cluster(cluster):
+    back_up(cluster)
+    assert (cluster.do(snapshots.add(cluster.coordinator, cluster.directory / "backup.tar"))).verified
 
 
-async def test_with_recipients_snapshots_are_backups_that_stay_current_and_restore_from_s3(
-    cluster: Running, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def save() -> str:
-        assert (await cluster.end((await cluster.start("etcd-snapshot", SnapshotArguments())).id)).error == ""
+def test_with_recipients_snapshots_are_backups_that_stay_current_and_restore_from_s3(cluster, store):
+    def save():
+        assert (cluster.run("etcd-snapshot", SnapshotArguments())).error == ""
         return SNAPSHOT_TABLE.all(coordinator.records)[-1].artifact.name
 
-    coordinator = cluster.world.coordinator
+    coordinator = cluster.coordinator
     (coordinator.directory / "s3-credentials").write_text(s3.CREDENTIALS)
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-        monkeypatch.setenv(name, "kubefort")
-    with s3.serving() as store:
-        where = {"source": "s3://backups/prod", "s3_endpoint": store.endpoint}
-        change(cluster, etcd_snapshots=EtcdSnapshots(s3=store))
-        await save()
-        assert not schedule.backup_due(coordinator)
-        with pytest.raises(InvalidInput, match=r"s3://backups/prod/.* contains no coordinator state"):
-            await prepare(cluster, **where)
+    where = {"source": "s3://backups/prod", "s3_endpoint": store.endpoint}
+    change(cluster, etcd_snapshots=EtcdSnapshots(s3=store))
+    save()
+    assert not schedule.backup_due(coordinator)
+    with pytest.raises(InvalidInput, match=r"s3://backups/prod/.* contains no coordinator state"):
+        prepare(cluster, **where)
 
-        recipients = (encryption.public_key(encryption.new_key()), PUBLIC)
-        settings = EtcdSnapshots(retention=2, s3=store, recipients=recipients)
-        await cluster.end(
-            (await cluster.start("configure", ConfigureArguments(fields={"etcd_snapshots": settings}))).id
-        )
-        assert schedule.backup_due(coordinator)
-        older = await save()
-        assert (schedule.backup_due(coordinator), SNAPSHOT_TABLE.all(coordinator.records)[-1].backup) == (False, True)
-        await cluster.end((await cluster.join("w-2", "worker"))[1])
-        assert schedule.backup_due(coordinator)
-        newest = await save()
-        last = backup_coverage.last_backup(coordinator.directory, coordinator.records)
-        assert last is not None
-        assert (last.changed, last.missing_keys) == ((), ())
+    recipients = (encryption.public_key(encryption.new_key()), PUBLIC)
+    settings = EtcdSnapshots(retention=2, s3=store, recipients=recipients)
+    assert cluster.run("configure", ConfigureArguments(fields={"etcd_snapshots": settings})).error == ""
+    assert schedule.backup_due(coordinator)
+    older = save()
+    assert (schedule.backup_due(coordinator), SNAPSHOT_TABLE.all(coordinator.records)[-1].backup) == (False, True)
+    join_w2(cluster)
+    assert schedule.backup_due(coordinator)
+    newest = save()
+    last = backup_coverage.last_backup(coordinator.directory, coordinator.records)
+    assert last is not None
+    assert (last.changed, last.missing_keys) == ((), ())
 
-        plan = await prepare(cluster, **where)
-        url = plan.consequences[0].rpartition(" ")[2]
-        assert (url.endswith(newest), plan.workers) == (True, ("w-1", "w-2"))
-        assert (await prepare(cluster, **where | {"source": url.replace(newest, older)})).workers == ("w-1",)
-        with pytest.raises(Refused, match="no backup"):
-            await prepare(cluster, **where | {"source": "s3://backups/pro"})
-        other = Bucket(store, "other-cluster", s3_keys.of_user())
-        await other.put(snapshots.directory(coordinator) / newest)
-        with pytest.raises(Refused, match="several clusters"):
-            await prepare(cluster, **where)
+    plan = prepare(cluster, **where)
+    url = plan.consequences[0].rpartition(" ")[2]
+    assert (url.endswith(newest), plan.workers) == (True, ("w1", "w2"))
+    assert (prepare(cluster, **where | {"source": url.replace(newest, older)})).workers == ("w1",)
+    with pytest.raises(Refused, match="no backup"):
+        prepare(cluster, **where | {"source": "s3://backups/pro"})
+    other = Bucket(store, "other-cluster", s3_keys.of_user())
+    cluster.do(other.put(snapshots.directory(coordinator) / newest))
+    with pytest.raises(Refused, match="several clusters"):
+        prepare(cluster, **where)
 
 
-async def test_a_restored_copy_has_its_own_place_in_s3(
-    cluster: Running, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    async def save() -> str:
-        assert (await cluster.end((await cluster.start("etcd-snapshot", SnapshotArguments())).id)).error == ""
-        return SNAPSHOT_TABLE.all(cluster.world.coordinator.records)[-1].name
+def test_a_restored_copy_has_its_own_place_in_s3(cluster, store, monkeypatch, tmp_path):
+    def save():
+        assert (cluster.run("etcd-snapshot", SnapshotArguments())).error == ""
+        return SNAPSHOT_TABLE.all(cluster.coordinator.records)[-1].name
 
-    async def find(url: object, directory: str) -> snapshots_s3.LocalBackup:
-        return await snapshots_s3.download_backup(str(url), store.endpoint, tmp_path / directory, KEY, ())
+    def find(url, directory):
+        return cluster.do(snapshots_s3.download_backup(str(url), store.endpoint, tmp_path / directory, KEY, ()))
 
-    (cluster.world.coordinator.directory / "s3-credentials").write_text(s3.CREDENTIALS)
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-        monkeypatch.setenv(name, "kubefort")
-    with s3.serving() as store:
-        change(cluster, etcd_snapshots=EtcdSnapshots(retention=2, s3=store, recipients=(PUBLIC,)))
-        older, _ = await save(), await save()
-        original = Bucket(store, snapshots_s3.bucket(cluster.world.coordinator).directory, s3_keys.of_user())
-        before = await original.contents()
-        await find("s3://backups/prod", "once")
-        with monkeypatch.context() as patched:
-            patched.delattr(Bucket, "get")
-            plan = await prepare(cluster, source="s3://backups/prod", downloads=str(tmp_path / "once"))
-        assert "cp-1 (192.0.2.1)" in plan.consequences[1]
+    (cluster.coordinator.directory / "s3-credentials").write_text(s3.CREDENTIALS)
+    change(cluster, etcd_snapshots=EtcdSnapshots(retention=2, s3=store, recipients=(PUBLIC,)))
+    older, _ = save(), save()
+    original = Bucket(store, snapshots_s3.bucket(cluster.coordinator).directory, s3_keys.of_user())
+    before = cluster.do(original.contents())
+    find("s3://backups/prod", "once")
+    with monkeypatch.context() as patched:
+        patched.delattr(Bucket, "get")
+        plan = prepare(cluster, source="s3://backups/prod", downloads=str(tmp_path / "once"))
+    assert "cp1 (192.0.2.1)" in plan.consequences[1]
 
-        await restore(cluster, plan)
-        coordinator = cluster.world.coordinator
-        monkeypatch.setattr(coordinator, "clock", lambda: time.time() + 60)
-        own = [await save() for _ in range(3)]
-        assert (await snapshots_s3.fetch(coordinator, older)).uploaded is False
-        assert not await snapshots_s3.delete(coordinator, older)
-        assert (await original.contents(), {*await snapshots_s3.stored(coordinator)}) == (before, {*own[1:]})
+    restore(cluster, plan)
+    coordinator = cluster.coordinator
+    cluster.wait(60)
+    own = [save() for _ in range(3)]
+    assert (cluster.do(snapshots_s3.fetch(coordinator, older))).uploaded is False
+    assert not cluster.do(snapshots_s3.delete(coordinator, older))
+    assert (cluster.do(original.contents()), {*cluster.do(snapshots_s3.stored(coordinator))}) == (before, {*own[1:]})
 
-        copy = snapshots_s3.bucket(coordinator)
-        with pytest.raises(Refused) as refusal:
-            await find("s3://backups/prod", "both")
-        assert all(f"{str(each).rstrip('/')} " in refusal.value.hint for each in (original, copy))
-        assert (await find(original, "original")).name.startswith(str(original))
-        for each in before:
-            await original.remove(each.name)
-        with pytest.raises(Refused):
-            await find("s3://backups/prod", "only the copy")
-        plan = await prepare(cluster, "new2", "192.0.2.10", source=str(copy), s3_endpoint=store.endpoint)
-        assert (str(copy) in plan.consequences[0], "new1 (192.0.2.9)" in plan.consequences[1]) == (True, True)
+    copy = snapshots_s3.bucket(coordinator)
+    with pytest.raises(Refused) as refusal:
+        find("s3://backups/prod", "both")
+    assert all(f"{str(each).rstrip('/')} " in refusal.value.hint for each in (original, copy))
+    assert (find(original, "original")).name.startswith(str(original))
+    for each in before:
+        cluster.do(original.remove(each.name))
+    with pytest.raises(Refused):
+        find("s3://backups/prod", "only the copy")
+    plan = prepare(cluster, "new2", "192.0.2.10", source=str(copy), s3_endpoint=store.endpoint)
+    assert (str(copy) in plan.consequences[0], "new1 (192.0.2.9)" in plan.consequences[1]) == (True, True)
 
 
-async def test_a_forged_backup_is_told_from_the_clusters_own(cluster: Running, tmp_path: Path) -> None:
-    async def unverified(secret: str, *trusted: str) -> bool:
+def test_a_forged_backup_is_told_from_the_clusters_own(cluster, tmp_path):
+    def unverified(secret, *trusted):
         shutil.rmtree(tmp_path / "described", ignore_errors=True)
         source = restore_cluster.BackupSource(str(file))
-        found = await restore_cluster.describe_backup(tmp_path / "described", source, secret, trusted)
+        found = cluster.do(restore_cluster.describe_backup(tmp_path / "described", source, secret, trusted))
         return bool(found.unverified)
 
-    coordinator, file = cluster.world.coordinator, cluster.world.directory / "backup.tar"
+    coordinator, file = cluster.coordinator, cluster.directory / "backup.tar"
     first = coordinator.pki.ca_cert_hash
     coordinator.pki.ensure_next_fleet_ca()
     second = coordinator.pki.all_ca_cert_hashes()[-1]
-    await back_up(cluster)
-    assert [await unverified(KEY, *each) for each in ((), (first,), (second,))] == [True, False, False]
-    forge(file, file, KEY)
-    assert await unverified(KEY), "it may be the only backup"
+    back_up(cluster)
+    assert [unverified(KEY, *each) for each in ((), (first,), (second,))] == [True, False, False]
+    forge(file, file)
+    assert unverified(KEY), "it may be the only backup"
     for each in (first, second):
         with pytest.raises(Refused):
-            await prepare(cluster, ca_cert_hashes=(each,))
+            prepare(cluster, ca_cert_hashes=(each,))
     file.unlink()  # a backup does not replace a file that lacks the ID of its cluster
-    await backup.save(coordinator.directory, file, "passphrase")
-    assert not await unverified("passphrase")
+    cluster.do(backup.save(coordinator.directory, file, "passphrase"))
+    assert not unverified("passphrase")
 
 
-async def test_the_newest_backup_in_s3_is_the_one_that_the_cluster_saved_last(
-    cluster: Running, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    async def chosen(*trusted: str) -> str:
+def test_the_newest_backup_in_s3_is_the_one_that_the_cluster_saved_last(cluster, store, monkeypatch, tmp_path):
+    def chosen(*trusted):
         shutil.rmtree(tmp_path / "found", ignore_errors=True)
-        found = await snapshots_s3.download_backup("s3://backups", store.endpoint, tmp_path / "found", KEY, trusted)
+        found = cluster.do(
+            snapshots_s3.download_backup("s3://backups", store.endpoint, tmp_path / "found", KEY, trusted)
+        )
         return found.name.rpartition("/")[2]
 
-    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-        monkeypatch.setenv(name, "kubefort")
-    directory, own = cluster.world.directory, cluster.world.coordinator.pki.ca_cert_hash
+    def utcnow():
+        return datetime.datetime.fromtimestamp(cluster.now, datetime.UTC).replace(tzinfo=None)
+
+    monkeypatch.setattr("moto.s3.models.utcnow", utcnow)  # no backup counts as newer than its upload
+    directory, own = cluster.directory, cluster.coordinator.pki.ca_cert_hash
     for name in ("y-renamed.tar", "newest.tar"):
-        await back_up(cluster, name)
-    forge(directory / "newest.tar", directory / "z-forged.tar", KEY)
+        back_up(cluster, name)
+        cluster.wait(60)
+    forge(directory / "newest.tar", directory / "z-forged.tar")
     (directory / "z-empty.tar").touch()
     (directory / "z-junk.tar").write_bytes(b"junk" * 1000)
-    with s3.serving() as store:
-        bucket = Bucket(store, "cluster", s3_keys.of_user())
-        for name in ("newest", "y-renamed", "z-empty", "z-junk"):
-            await bucket.put(directory / f"{name}.tar")
-        assert await chosen() == "newest.tar"
-        await bucket.put(directory / "z-forged.tar")
-        assert await chosen(own) == "newest.tar"
-        with pytest.raises(Refused) as refusal:
-            await chosen()
-        assert own in refusal.value.hint
+    bucket = Bucket(store, "cluster", s3_keys.of_user())
+    for name in ("newest", "y-renamed", "z-empty", "z-junk"):
+        cluster.do(bucket.put(directory / f"{name}.tar"))
+        cluster.wait(60)
+    assert chosen() == "newest.tar"
+    cluster.do(bucket.put(directory / "z-forged.tar"))
+    assert chosen(own) == "newest.tar"
+    with pytest.raises(Refused) as refusal:
+        chosen()
+    assert own in refusal.value.hint
 
 
 @pytest.mark.parametrize(
     "name", ["prod", "prod/z-cut.tar", "prod/z-nested.tar", "prod/z-locked.tar", "prod/a-locked.tar"]
 )
-async def test_another_object_in_s3_does_not_displace_the_newest_backup(
-    cluster: Running, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, name: str
-) -> None:
+def test_another_object_in_s3_does_not_displace_the_newest_backup(cluster, store, monkeypatch, tmp_path, name):
     """The objects have the name of the prefix, only the state of the backup, endless tar headers, or deny reading."""
 
-    async def read(bucket: Bucket, stored: S3Object, size: int) -> bytes:
+    async def read(bucket, stored, size):
         if "locked" in stored.name:
             raise KubefortError("InvalidObjectState")
         return await really_read(bucket, stored, size)
 
-    really_read, genuine = Bucket.read, cluster.world.directory / "backup.tar"
+    really_read, genuine = Bucket.read, cluster.directory / "backup.tar"
     monkeypatch.setattr(Bucket, "read", read)
-    for variable in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
-        monkeypatch.setenv(variable, "kubefort")
-    await back_up(cluster)
+    back_up(cluster)
     content, other, header = genuine.read_bytes(), tmp_path / name.rpartition("/")[2], tarfile.TarInfo("name")
     other.write_bytes(content[: backup_file.state_end(content[: tarfile.BLOCKSIZE], "")])
     if "nested" in name:
         header.type = tarfile.GNUTYPE_LONGNAME
         backup_file.write(other, None, encryption.encrypt(gzip.compress(header.tobuf() * 3000), PUBLIC))
-    with s3.serving() as store:
-        uploads = [(genuine, "prod"), (other, name.rpartition("/")[0])]
-        for file, directory in reversed(uploads) if "a-locked" in name else uploads:
-            await Bucket(replace(store, prefix=""), directory, s3_keys.of_user()).put(file)
-        found = snapshots_s3.download_backup("s3://backups/prod", store.endpoint, tmp_path / "found", KEY, ())
-        if "z-locked" in name:  # it may be the newest
-            with pytest.raises(Refused) as refusal:
-                await found
-            assert "s3://backups/prod/backup.tar" in refusal.value.hint
-        else:
-            assert (await found).name == "s3://backups/prod/backup.tar"
+    uploads = [(genuine, "prod"), (other, name.rpartition("/")[0])]
+    for file, directory in reversed(uploads) if "a-locked" in name else uploads:
+        cluster.do(Bucket(replace(store, prefix=""), directory, s3_keys.of_user()).put(file))
+    found = snapshots_s3.download_backup("s3://backups/prod", store.endpoint, tmp_path / "found", KEY, ())
+    if "z-locked" in name:  # it may be the newest
+        with pytest.raises(Refused) as refusal:
+            cluster.do(found)
+        assert "s3://backups/prod/backup.tar" in refusal.value.hint
+    else:
+        assert cluster.do(found).name == "s3://backups/prod/backup.tar"
 
 
-def test_a_recipient_with_a_typo_is_invalid() -> None:
-    def problems(key: str) -> list[str]:
+def test_a_recipient_with_a_typo_is_invalid():
+    def problems(key):
         cluster = Cluster("v1.36.2", etcd_snapshots=EtcdSnapshots(recipients=(key,)))
         return [str(each) for each in validate(cluster) if each.path.startswith("etcdSnapshots")]
 
