@@ -101,7 +101,7 @@ def _add_artifacts(state: Path, size: int) -> None:
     from kubefort_coordinator.core.context import Coordinator
     from kubefort_coordinator.features.registry import with_features
 
-    from tests.support.coordinator.fakes import bundle
+    from tests.explore.bundles import bundle
 
     artifacts = []
     with contextlib.closing(with_features(Coordinator(state))) as coordinator:

@@ -2,8 +2,8 @@
 
 Real: the coordinator's process, its SQLite file or a one-member etcd, kfctl, and each host's link and reconciler, with
 its own certificate, source address and TLS connection. The hosts run in processes of their own, at the lowest priority.
-Simulated: what an agent does to its host, the Kubernetes API and the cluster's etcd. The last two are fakes in the
-coordinator's process, so the cost of HTTP requests to them is not included.
+Simulated: what an agent does to its host, the Kubernetes API and the cluster's etcd. The last two answer in the
+coordinator's process: encoding and decoding their responses is included, but HTTP and TLS are not.
 
 All processes start at once, as after a power loss; `power_on_s` is the time until every host has reported. Then:
     rest: `kb_per_host` above a coordinator with three hosts, `idle_cpu_percent` of one core, and `kfctl status`.

@@ -8,6 +8,7 @@ Environment:
 """
 
 import asyncio
+import contextlib
 import json
 import os
 import socket
@@ -17,13 +18,14 @@ import tempfile
 import time
 from pathlib import Path
 
-from kfctl.api import credentials
 from kubefort.system import log
 from kubefort.system.retry import within
 
 from tests.lab.shell import LabError, run
 from tests.support.cluster.operator import package
-from tests.support.coordinator.running import serving
+from tests.support.coordinator.loopback import Loopback
+from tests.support.fleet.agents import SimulatedFleet
+from tests.support.fleet.cluster import OLD, FleetControlPlane, populate
 
 GOALS = {"kfctl --help": 150.0, "kfctl status": 300.0, "agent ready": 1500.0}
 """Milliseconds."""
@@ -70,15 +72,14 @@ async def time_agent_start(agent: Path, root: Path) -> float:
 
 async def measure(directory: Path, rounds: int) -> dict[str, list[float]]:
     """Take all three measurements in each round, and return them by name."""
-    prefix, root, config = directory / "usr", directory / "root", directory / "kfctl.json"
-    kfctl = (prefix / "bin/kfctl", "--kfctl-config", config)
+    prefix, root = directory / "usr", directory / "root"
     found: dict[str, list[float]] = {name: [] for name in GOALS}
-    async with serving(directory) as running:
-        await running.bootstrap()
-        credentials.save(config, credentials.admitted(running.world.fleet_address, running.world.operator))
-        identity = running.world.hosts[0].identity
-        assert identity is not None
-        identity.save(root / "var/lib/kubefort/identity")
+    async with Loopback(directory, control_plane=FleetControlPlane()) as loopback, contextlib.AsyncExitStack() as stack:
+        identities = populate(loopback.coordinator, directory / "bundles", 4)
+        fleet = SimulatedFleet(directory / "hosts", loopback.fleet_address, identities, OLD)
+        await stack.enter_async_context(fleet.connected(loopback))
+        identities["cp-1"].save(root / "var/lib/kubefort/identity")
+        kfctl = (prefix / "bin/kfctl", "--kfctl-config", loopback.config)
         for _ in range(rounds):
             found["kfctl --help"].append(await time_command(*kfctl, "--help"))
             found["kfctl status"].append(await time_command(*kfctl, "status"))

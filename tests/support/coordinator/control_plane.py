@@ -9,7 +9,7 @@ from kubefort.errors import Unavailable
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.kubernetes import http
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.render import running_version
+from kubefort_coordinator.core.desired.render import version_of
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 from tests.explore import rest, rpc
@@ -51,6 +51,7 @@ class ControlPlane:
         coordinator.etcd = etcd
         coordinator.records.watchers.append(self._note_change)
         self._records = coordinator.records
+        self._publisher = coordinator.publisher
         self._changed_hosts = {host.name for host in coordinator.records.hosts()}
 
     def _note_change(self, kind: str, name: str) -> None:
@@ -64,7 +65,9 @@ class ControlPlane:
                 continue
             if host.etcd is not None and not any(member.name == name for member in self.etcd.members):
                 self.etcd.add(f"https://{host.address}:2380").start(name, ETCD_VERSION)
-            version = running_version(self._records.require_cluster(), host)
+            version = version_of(self._records.require_cluster(), host)
+            if host.node_upgrade is not None and host.node_upgrade.step == "node":
+                version = host.node_upgrade.version
             kubelet = Kubelet(version, "boot-1", host.address, silent_s=None)
             if self._kubelets.get(name) != kubelet:
                 self._kubelets[name] = kubelet
@@ -96,7 +99,7 @@ class ControlPlane:
         if not hosts or hosts[0].name not in self._kubelets:
             raise Unavailable(f"request to {server} failed: Connection refused")
         if path == "/version":
-            return 200, {"gitVersion": self._kubelets[hosts[0].name].version}
+            return 200, {"gitVersion": self._publisher.spec(hosts[0].name).running.cluster.kubernetes_version}
         if path.startswith(("/readyz", "/metrics")) or rest.parse(path).part == "log":
             return 200, b""
         if self._reconciled_revision != self.etcd.data.revision:

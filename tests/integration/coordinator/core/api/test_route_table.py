@@ -1,94 +1,79 @@
 """Test which pod routes agents get on their stream, and when."""
 
-import asyncio
-
-import pytest
+from kubefort.model.network.routes import decode_update
 from kubefort.model.operations.operation import ForceSyncArguments, ResetArguments
 from kubefort_coordinator.core.desired import route_feed
-from kubefort_coordinator.core.util import encryption
-from kubefort_coordinator.features.backups.backup import write as write_backup
-from kubefort_coordinator.main import restore_backup
 
-from tests.support.coordinator.restores import admit_root, confirm
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.world import Host
+from tests.explore import restores
+from tests.explore.host import RECONNECT_S
 
 
-def gateways(host: Host) -> set[str]:
-    return set(host.routes.routes.values()) if host.routes else set()
+def gateways(host):
+    return set(host.routes.routes.values())
 
 
-async def join(running: Running, name: str) -> Host:
-    host, id = await running.join(name, "worker")
-    assert (await running.end(id)).error == ""
+def join(cluster, name):
+    host = cluster.join(name)
+    assert cluster.finish("join").status == "succeeded"
     return host
 
 
-async def test_join_and_removal_are_differences_and_a_restart_sends_nothing(running: Running) -> None:
-    world = running.world
-    await running.bootstrap()
-    watcher = world.host_named("w-1")
-    watcher.remembers = True
-    specs, updates = len(watcher.specs), len(watcher.route_updates)
+def test_join_and_removal_are_differences_and_a_restart_sends_nothing(cluster, monkeypatch):
+    watcher, updates = cluster.host("w1"), []
+    agent = cluster.simulation.agents[watcher]
+    handle = agent._handle
 
-    new = await join(running, "w-2")
-    assert [update.routes for update in watcher.route_updates[updates:]] == [{"10.244.4.0/24": new.address}]
+    def note(stub, message):
+        if message.HasField("routes"):
+            updates.append(decode_update(message.routes).routes)
+        return handle(stub, message)
+
+    monkeypatch.setattr(agent, "_handle", note)
+    spec, specs = watcher.spec, len(watcher.specs)
+
+    new = join(cluster, "w3")
+    assert updates == [{"10.244.3.0/24": new.address}]
     assert new.routes == watcher.routes
 
-    await watcher.stop()
-    assert (await running.end((await running.start("reset", ResetArguments("w-2"))).id)).error == ""
-    successor = await join(running, "w-3")
-    watcher.start()
-    await world.until(lambda: len(watcher.specs) == specs + 1)
-    assert [update.routes for update in watcher.route_updates[updates + 1 :]] == [{"10.244.4.0/24": successor.address}]
-    assert watcher.specs[-1] == watcher.specs[specs - 1]
+    cluster.stop_agent("w1")
+    assert cluster.run("reset", ResetArguments("w3")).status == "succeeded"
+    successor = join(cluster, "w4")
+    cluster.start_agent("w1")
+    assert updates[1:] == [{"10.244.3.0/24": successor.address}]
+    assert watcher.specs[specs:] == [spec]
 
-    await world.stop()
-    await world.start()
-    await world.until(lambda: len(watcher.specs) == specs + 2)
-    assert len(watcher.route_updates) == updates + 2
+    cluster.crash_coordinator()
+    cluster.wait(2 * RECONNECT_S)
+    assert (len(watcher.specs), len(updates)) == (specs + 2, 2)
 
 
-async def test_join_waits_for_other_hosts_but_not_forever(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = running.world
-    await running.bootstrap()
-    world.host_named("w-1").reports = False
-    monkeypatch.setattr(route_feed, "CONFIRM_S", 1e6)
-    new, id = await running.join("w-2", "worker")
-    await world.until(lambda: new.address in gateways(world.host_named("w-1")) and new.specs[-1].stage == "node")
-    assert world.coordinator.routes.not_confirmed("w-2")
-    await asyncio.sleep(0.5)
-    assert not world.coordinator.records.require_host("w-2").joined
-    monkeypatch.setattr(route_feed, "CONFIRM_S", 0.0)
-    assert (await running.end(id)).error == ""
+def test_join_waits_for_other_hosts_but_not_forever(cluster, monkeypatch):
+    cluster.exact = True
+    silent = cluster.host("w1")
+    monkeypatch.setattr(cluster.simulation.agents[silent]._outbox, "put_nowait", lambda message: None)
+    new = cluster.join("w3")
+    cluster.wait_until(lambda: new.address in gateways(silent))
+    cluster.wait(route_feed.CONFIRM_S - 1)
+    assert new.spec.stage == "node"
+    assert cluster.coordinator.routes.not_confirmed("w3")
+    assert not cluster.coordinator.records.require_host("w3").joined
+    assert cluster.finish("join").status == "succeeded"
 
 
-async def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_lacks(running: Running) -> None:
-    world, key = running.world, encryption.new_key()
-    await running.bootstrap()
-    ahead, behind = world.host_named("w-1"), world.host_named("cp-3")
-    ahead.remembers = behind.remembers = True
-    await behind.stop()
-    await ahead.stop()
-    ahead.start()
-    known = await join(running, "w-2")
-    file, state = world.directory / "file", world.directory / "state"
-    await asyncio.to_thread(write_backup, state, file, encryption.public_key(key))
-    unknown = await join(running, "w-3")
+def test_restored_coordinator_keeps_the_routes_to_a_host_that_its_backup_lacks(cluster):
+    ahead, behind = cluster.host("w1"), cluster.host("w2")
+    cluster.stop_agent("w2")
+    known = join(cluster, "w3")
+    restores.back_up(cluster)
+    unknown = join(cluster, "w4")
+    assert unknown.address in gateways(ahead)
 
-    def has_route() -> bool:
-        return unknown.address in gateways(ahead)
-
-    await world.until(has_route)
-    await world.stop()
-    state.rename(world.directory / "lost")
-    await asyncio.to_thread(restore_backup, state, file, key, "127.0.0.1")
-    await world.start()
-    behind.start()
-    await world.until(lambda: known.address in gateways(behind) and behind.specs[-1].term > 0)
-    await world.until(lambda: world.coordinator.terms.diverged_fields("w-1") == ["routes"])
-    assert has_route()
-    admit_root(world)
-    await confirm(running)
-    assert (await running.end((await running.start("force-sync", ForceSyncArguments("w-1"))).id)).error == ""
-    assert not has_route()
+    restores.lose_and_restore(cluster)
+    cluster.start_agent("w2")
+    assert known.address in gateways(behind)
+    assert behind.spec.term > 0
+    assert cluster.coordinator.terms.diverged_fields("w1") == ["routes"]
+    assert unknown.address in gateways(ahead)
+    assert restores.confirm(cluster).status == "succeeded"
+    assert cluster.run("force-sync", ForceSyncArguments("w1")).status == "succeeded"
+    assert unknown.address not in gateways(ahead)
