@@ -28,11 +28,11 @@ def restart_times(cluster, component):
 def test_restart_is_rolling_and_repeatable(simulate):
     cluster = simulate(3, 1)
 
-    def unsettled(restarting):
+    def others_not_converged(restarting):
         others = [name for name in CONTROL_PLANES if name != restarting.name]
         return restarting.name, [name for name in others if not_converged(cluster.coordinator, name)]
 
-    order = at_each_restart(cluster, unsettled)
+    order = at_each_restart(cluster, others_not_converged)
     first = succeeds(cluster.run("restart", restart("etcd", *CONTROL_PLANES)))
     assert order == [("cp2", []), ("cp3", []), ("cp1", [])]  # cp1 holds the virtual IP
     assert cluster.etcd.log == ["cp2 leads"]

@@ -44,6 +44,7 @@ class Rack:
         self.life, self.renewing, self.probes = {}, set(), set()
         self.on_probe = lambda: None
         cluster.intercept(self._serve)
+        cluster.replace("kubefort.model.bounds.bounded", lambda value, *_: value)  # it takes half of each wait
         for host in cluster.hosts:
             host.answers["probe"] = self._probe
             cluster.do(self.machines[host.name].register)
