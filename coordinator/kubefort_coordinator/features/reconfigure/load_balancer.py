@@ -593,9 +593,9 @@ def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str], *, virtual_i
     """Wait until the hosts have converged and are healthy, and then, if `virtual_ip` is set, until it is served."""
     blockers = []
     for name in names:
-        is_disconnected = coordinator.sessions.session(name).connections <= 0
-        if is_disconnected and coordinator.records.require_host(name).role != CONTROL_PLANE:
-            # A disconnected worker catches up when it reconnects.
+        is_offline = coordinator.sessions.disconnected_for(name) > host_health.OFFLINE_AFTER_S
+        if is_offline and coordinator.records.require_host(name).role != CONTROL_PLANE:
+            # It catches up when it returns. A worker that only reconnects, as to a new leader, uses the old endpoint.
             continue
         blockers.append(host_health.settled_blocker(coordinator, name))
     if virtual_ip and not any(blockers):

@@ -118,8 +118,8 @@ def test_an_address_for_bgp_is_added_changed_and_removed_but_does_not_change_its
 
 def test_a_change_survives_a_crash_at_every_journal_entry(cluster):
     site, killer = Site(cluster), Killer(cluster)
-    # The operation does not wait for a disconnected worker, so all agents must return at the same moment.
-    cluster.simulation.on_start.append(lambda _: cluster.later(1, lambda: cluster.start_agent("w1", "w2", "cp1")))
+    # After each crash, the control-plane host reconnects before the workers, which must not be left behind.
+    cluster.simulation.on_start.append(lambda _: cluster.later(0, lambda: cluster.start_agent("cp1")))
     ended = succeeds(killer.run(*plan(cluster, {"vip": {"address": B}}).operations[0]))
     assert len(killer.seen) >= 4 * len(ended.phases)
     site.assert_serves_only(B, B)
