@@ -6,7 +6,9 @@ By default the coordinator starts on cp1, and with three control-plane hosts eac
 import asyncio
 import contextlib
 import functools
+import hashlib
 import logging
+import math
 import os
 import pickle
 import pkgutil
@@ -34,8 +36,9 @@ from kubefort import __version__
 from kubefort.config import flag_probe, kubectl_yaml
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
-from kubefort.model import document
+from kubefort.model import bounds, document
 from kubefort.model.hosts.spec import EtcdMembership
+from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import BootstrapArguments, OperationState
 from kubefort.model.settings.cluster import Cluster, HostEntry, StoreSetting, VirtualIP
 from kubefort.pki import identity
@@ -103,8 +106,26 @@ WEB = {
 _dump = functools.lru_cache(64)(
     lambda pickled, dump=kubectl_yaml.dump, **options: dump(pickle.loads(pickled), **options)
 )
+_within_bounds: set[bytes] = set()
+
+
+def _bounded(value: Any, *limits: Any, real: Any = bounds.bounded, **options: Any) -> Any:
+    """Check a status only once, although an agent repeats it with another time every ten seconds."""
+    if not isinstance(value, NodeStatus):
+        return real(value, *limits, **options)
+    timeless = msgspec.structs.replace(value, facts=msgspec.structs.replace(value.facts, time=0.0))
+    key = hashlib.sha256(document.encode(timeless) + repr((limits[0], limits[2:], options)).encode()).digest()
+    if key in _within_bounds and math.isfinite(value.facts.time):
+        return value
+    result = real(value, *limits, **options)
+    if result == value:
+        _within_bounds.add(key)
+    return result
+
+
 SHORTCUTS: dict[str, Any] = {
     # These take most of the time, and decide nothing here.
+    "kubefort.model.bounds.bounded": _bounded,
     "kubefort.config.kubectl_yaml.dump": lambda value, **options: _dump(pickle.dumps(value), **options),
     "kubefort_coordinator.core.desired.credentials.VersionedCredentials.client_tls": lambda *_: ClientPems(
         b"", b"", b""
