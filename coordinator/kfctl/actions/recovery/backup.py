@@ -1,7 +1,10 @@
 """Save a backup, and get the secret that encrypts or decrypts one."""
 
 import contextlib
+import getpass
 import os
+import sys
+import warnings
 from pathlib import Path
 from typing import NamedTuple
 
@@ -131,12 +134,26 @@ def _read_passphrase(*, new: bool) -> str:
             "use one line; for a backup that 0.1.0 saved with this value, that is the first line",
         )
     if not passphrase:
-        passphrase = str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True))
+        passphrase = _prompt_for_passphrase(new=new)
     try:
         passphrase.encode()
     except UnicodeEncodeError:
         raise InvalidInput("the passphrase is not UTF-8 text", "check the locale, or use ASCII characters") from None
     return passphrase
+
+
+def _prompt_for_passphrase(*, new: bool) -> str:
+    """Read the passphrase from the terminal, or else from standard input. Raises InvalidInput if that is empty."""
+    try:
+        with warnings.catch_warnings(action="ignore", category=getpass.GetPassWarning):
+            return str(click.prompt("Passphrase", hide_input=True, confirmation_prompt=new, err=True))
+    except click.Abort:
+        if sys.stdin.isatty():
+            raise
+        key_flag = "--recipient" if new else "--identity"
+        raise InvalidInput(
+            "cannot prompt for the passphrase without a terminal", f"set KUBEFORT_PASSPHRASE, or pass {key_flag}"
+        ) from None
 
 
 def _read_private_keys(file: Path) -> str:

@@ -169,7 +169,10 @@ def require_role(caller: Caller, required: OperatorRole, action: str, records: R
 def check_key(caller: Caller, records: Records) -> None:
     """Raise Refused if the caller is unknown, or its key was replaced or revoked."""
     if caller.is_operator:
-        hint = "run `kfctl init` as root on a host that runs a coordinator to issue a new client certificate"
+        hint = (
+            "delete this configuration file, run `kfctl operator request`, and ask an admin to sign the request; "
+            "as root on a host that runs a coordinator, run `kfctl init` to issue a new client certificate"
+        )
         operator = records.operator(caller.name)
         valid_keys = operator.key_hashes if operator else None
     else:

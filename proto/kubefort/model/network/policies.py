@@ -34,6 +34,7 @@ def require_image(version: str, image_names: Collection[str], directory: Path) -
         raise Refused(
             f"the bundle for {version} has no {IMAGE_NAME} image, which `networkPolicies: enforced` needs",
             # A bundle without a base may have newer releases, and cannot replace that of a running version.
-            f"create a bundle that has it with `kfctl bundle create {version} --base {directory}`;\n"
+            f"create a bundle that has it with `kfctl bundle create {version} --base {directory}`, and pass it "
+            "to `kfctl init --bundle` or, in a running cluster, to `kfctl bundle add`;\n"
             f"or, to allow all traffic between pods, {TURN_OFF}",
         )
