@@ -46,32 +46,32 @@ def laptop(cluster, tmp_path, monkeypatch):
 
 
 def test_an_admin_saves_a_complete_backup(cluster, laptop, monkeypatch):
-    assert (laptop.back_up("--dry-run")).exit_code == 0
+    assert laptop.back_up("--dry-run").exit_code == 0
     assert (laptop.file.exists(), laptop.is_recorded()) == (False, False)
     result = laptop.back_up("-o", "json")
     assert json.loads(result.stdout)["caCertHash"] == laptop.coordinator.pki.ca_cert_hash
     assert backup_file.SNAPSHOT_RECORD in backup_file.read_state(laptop.file, KEY)
     assert (laptop.file.stat().st_mode & 0o777, laptop.is_recorded()) == (0o600, True)
-    assert (cluster.do(snapshots.add(laptop.coordinator, laptop.file))).verified
+    assert cluster.do(snapshots.add(laptop.coordinator, laptop.file)).verified
 
     monkeypatch.setenv("KUBEFORT_PASSPHRASE", " grüne Äpfel ")
-    assert (laptop.kfctl("backup", str(laptop.file))).exit_code == 0
+    assert laptop.kfctl("backup", str(laptop.file)).exit_code == 0
     assert backup_file.DATABASE in backup_file.read_state(laptop.file, " grüne Äpfel ")
     assert not list((snapshots.directory(laptop.coordinator) / snapshots.WORK).iterdir())
 
     laptop.log_in("bob", "operator")
     laptop.file.unlink()
-    assert ((laptop.back_up()).exit_code, list(laptop.file.parent.iterdir())) == (1, [])
+    assert (laptop.back_up().exit_code, list(laptop.file.parent.iterdir())) == (1, [])
 
 
 def test_no_other_file_is_replaced(laptop):
     for cluster_id in ("0123456789ab", None):
         backup_file.write(laptop.file, None, b"state", cluster_id)
         content = laptop.file.read_bytes()
-        assert [(laptop.back_up(*flags)).exit_code for flags in ((), ("--dry-run",))] == [1, 1]
+        assert [laptop.back_up(*flags).exit_code for flags in ((), ("--dry-run",))] == [1, 1]
         assert laptop.file.read_bytes() == content
     laptop.file.write_text(KEY)
-    assert ((laptop.back_up()).exit_code, laptop.file.read_text()) == (1, KEY)
+    assert (laptop.back_up().exit_code, laptop.file.read_text()) == (1, KEY)
 
 
 @pytest.mark.parametrize("fault", ["damaged", "cut-off", "failed"])
@@ -90,14 +90,14 @@ def test_a_faulty_download_leaves_the_earlier_backup(laptop, monkeypatch, fault)
     content = laptop.file.read_bytes()
     send = remote_backup.send
     monkeypatch.setattr(remote_backup, "send", faulty)
-    assert (laptop.back_up()).exit_code == 1
+    assert laptop.back_up().exit_code == 1
     assert (list(laptop.file.parent.iterdir()), laptop.file.read_bytes()) == ([laptop.file], content)
     assert not laptop.is_recorded()
 
 
 def test_a_backup_without_etcd_data_takes_a_flag(cluster, laptop):
     cluster.power_off("cp1")
-    assert (laptop.back_up()).exit_code == 1
+    assert laptop.back_up().exit_code == 1
     with pytest.raises(Refused):
         cluster.do(backup.save(laptop.coordinator.directory, laptop.file, PUBLIC))
     assert (laptop.file.exists(), laptop.is_recorded()) == (False, False)
@@ -114,7 +114,7 @@ def test_an_earlier_snapshot_replaces_no_backup(cluster, laptop):
     result = laptop.back_up()
     assert (result.exit_code, "earlier" in result.stderr) == (0, True)
     content = laptop.file.read_bytes()
-    assert ((laptop.back_up("--allow-missing-etcd-data")).exit_code, laptop.file.read_bytes()) == (1, content)
+    assert (laptop.back_up("--allow-missing-etcd-data").exit_code, laptop.file.read_bytes()) == (1, content)
 
 
 def test_the_keys_for_s3_are_applied_and_never_shown(laptop, tmp_path):
@@ -130,9 +130,9 @@ def test_the_keys_for_s3_are_applied_and_never_shown(laptop, tmp_path):
         settings = {"etcdSnapshots": {"recipients": [PUBLIC], "s3": bucket}}
         text = json.dumps({"apiVersion": "kubefort.dev/v1", "kind": "Cluster", **settings})
         assert [apply(text), apply(text)] == [True, False]
-        assert (laptop.kfctl("etcd", "snapshot", "save")).exit_code == 0
+        assert laptop.kfctl("etcd", "snapshot", "save").exit_code == 0
         assert snapshots.usable(laptop.coordinator)[-1].uploaded
-    export = (laptop.kfctl("config", "view")).stdout
+    export = laptop.kfctl("config", "view").stdout
     assert ("credentialsFile: stored:" in export, "very-secret" in export, apply(export)) == (True, False, False)
 
     (tmp_path / "keys").write_text(s3.CREDENTIALS.replace("very-secret", "very-secret-2"))

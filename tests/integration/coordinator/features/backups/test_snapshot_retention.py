@@ -107,7 +107,7 @@ def test_an_import_keeps_its_name_and_neither_expires_nor_expires_others(cluster
 def test_only_a_lasting_snapshot_postpones_the_schedule(cluster, coordinator):
     cluster.wait(schedule.FIRST_AFTER_S)
     save(cluster)
-    assert (cluster.run("etcd-snapshot", SnapshotArguments(file="/missing"))).error
+    assert cluster.run("etcd-snapshot", SnapshotArguments(file="/missing")).error
     assert schedule.snapshot_due(coordinator)
     first = cluster.do(snapshots.create(coordinator, series=retention.SCHEDULED))
     assert not schedule.snapshot_due(coordinator)
@@ -192,7 +192,7 @@ def test_snapshots_that_a_restored_coordinator_does_not_know_are_kept(cluster, c
     assert {named.artifact, automatic.artifact} <= {*coordinator.publisher.spec("cp1").snapshots}
     with pytest.raises(Refused):
         cluster.do(snapshots.create(coordinator, "a"))
-    assert (cluster.do(snapshots.add(coordinator, snapshots.path(coordinator, named), "a"))).artifact == named.artifact
+    assert cluster.do(snapshots.add(coordinator, snapshots.path(coordinator, named), "a")).artifact == named.artifact
     save(cluster)
     assert automatic.artifact not in coordinator.publisher.spec("cp1").snapshots
 

@@ -69,10 +69,10 @@ def test_latest_snapshots_are_kept_and_can_be_fetched_without_a_record(cluster, 
     cluster.do(snapshots_s3.upload(coordinator))
     listed = cluster.start("etcd-snapshot-fetch", FetchSnapshotArguments(), dry_run=True)
     assert listed.warnings[0].endswith(f"has {older.name}, {newest.name}")
-    assert (cluster.run("etcd-snapshot-fetch", FetchSnapshotArguments())).status == "succeeded"
+    assert cluster.run("etcd-snapshot-fetch", FetchSnapshotArguments()).status == "succeeded"
     (back,) = SNAPSHOT_TABLE.all(coordinator.records)
     assert (back.name, back.data_sha256, back.uploaded) == (newest.name, newest.data_sha256, True)
-    assert (cluster.run("etcd-snapshot-fetch", FetchSnapshotArguments("a"))).status == "failed"
+    assert cluster.run("etcd-snapshot-fetch", FetchSnapshotArguments("a")).status == "failed"
 
 
 def failure(cluster, name):
@@ -208,7 +208,7 @@ def test_an_object_in_the_store_is_not_overwritten(cluster, store, tmp_path):
     earlier.write_bytes(b"an earlier snapshot")
     cluster.do(snapshots_s3.bucket(coordinator).put(earlier))
     failure(cluster, "a")
-    assert (cluster.do(snapshots_s3.stored(coordinator)))["a"].size == earlier.stat().st_size
+    assert cluster.do(snapshots_s3.stored(coordinator))["a"].size == earlier.stat().st_size
     assert save(cluster, "b"), "the conflict is only a warning for a snapshot that is uploaded"
 
 
@@ -226,7 +226,7 @@ def test_delete_removes_one_snapshot_everywhere(cluster, store):
     coordinator = cluster.coordinator
     for name in "ab":
         save(cluster, name)
-    assert (cluster.run("etcd-snapshot-delete", DeleteSnapshotArguments("a"))).status == "succeeded"
+    assert cluster.run("etcd-snapshot-delete", DeleteSnapshotArguments("a")).status == "succeeded"
     (left,) = SNAPSHOT_TABLE.all(coordinator.records)
     assert [*cluster.do(snapshots_s3.stored(coordinator))] == ["b"]
     assert [*snapshots.directory(coordinator).glob("*.tar")] == [snapshots.path(coordinator, left)]
@@ -249,7 +249,7 @@ def test_store_is_reached_through_the_clusters_proxy(cluster):
     coordinator, empty = cluster.coordinator, b"<ListBucketResult><Name>backups</Name></ListBucketResult>"
     with serving(lambda _: Reply(body=empty)) as proxy:
         change = ConfigureArguments(fields={"proxy": Proxy(http_proxy=proxy.url)})
-        assert (cluster.run("configure", change)).status == "succeeded"
+        assert cluster.run("configure", change).status == "succeeded"
         use(cluster, S3("backups", "http://store.invalid", "a"))
         assert cluster.do(snapshots_s3.stored(coordinator)) == {}
     assert proxy.requests[-1].path.startswith("http://store.invalid/backups")

@@ -332,7 +332,7 @@ def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup(clust
     reboot = RebootState("updating", RebootSpec(1, "update"))
     publisher.update_host("w1", reboot=reboot, containerd="2.2.0")
     back_up(cluster)
-    assert (prepare(cluster)).workers == ("w1",)
+    assert prepare(cluster).workers == ("w1",)
     spec = with_features(Coordinator(cluster.directory / "prepared")).publisher.spec("w1")
     assert (spec.reboot, spec.containerd) == (None, "")
 
@@ -356,17 +356,17 @@ def test_without_etcd_a_backup_warns_and_replaces_no_file(cluster):
     cluster.do(snapshots.create(coordinator, "earlier"))
     etcd.intercept = down
     assert "earlier" in str(back_up(cluster))
-    assert any("earlier" in step for step in (prepare(cluster)).steps)
+    assert any("earlier" in step for step in prepare(cluster).steps)
 
 
 def test_a_backup_is_also_a_snapshot_for_the_running_cluster(cluster):
     back_up(cluster)
-    assert (cluster.do(snapshots.add(cluster.coordinator, cluster.directory / "backup.tar"))).verified
+    assert cluster.do(snapshots.add(cluster.coordinator, cluster.directory / "backup.tar")).verified
 
 
 def test_with_recipients_snapshots_are_backups_that_stay_current_and_restore_from_s3(cluster, store):
     def save():
-        assert (cluster.run("etcd-snapshot", SnapshotArguments())).error == ""
+        assert cluster.run("etcd-snapshot", SnapshotArguments()).error == ""
         return SNAPSHOT_TABLE.all(coordinator.records)[-1].artifact.name
 
     coordinator = cluster.coordinator
@@ -394,7 +394,7 @@ def test_with_recipients_snapshots_are_backups_that_stay_current_and_restore_fro
     plan = prepare(cluster, **where)
     url = plan.consequences[0].rpartition(" ")[2]
     assert (url.endswith(newest), plan.workers) == (True, ("w1", "w2"))
-    assert (prepare(cluster, **where | {"source": url.replace(newest, older)})).workers == ("w1",)
+    assert prepare(cluster, **where | {"source": url.replace(newest, older)}).workers == ("w1",)
     with pytest.raises(Refused, match="no backup"):
         prepare(cluster, **where | {"source": "s3://backups/pro"})
     other = Bucket(store, "other-cluster", s3_keys.of_user())
@@ -405,7 +405,7 @@ def test_with_recipients_snapshots_are_backups_that_stay_current_and_restore_fro
 
 def test_a_restored_copy_has_its_own_place_in_s3(cluster, store, monkeypatch, tmp_path):
     def save():
-        assert (cluster.run("etcd-snapshot", SnapshotArguments())).error == ""
+        assert cluster.run("etcd-snapshot", SnapshotArguments()).error == ""
         return SNAPSHOT_TABLE.all(cluster.coordinator.records)[-1].name
 
     def find(url, directory):
@@ -426,7 +426,7 @@ def test_a_restored_copy_has_its_own_place_in_s3(cluster, store, monkeypatch, tm
     coordinator = cluster.coordinator
     cluster.wait(60)
     own = [save() for _ in range(3)]
-    assert (cluster.do(snapshots_s3.fetch(coordinator, older))).uploaded is False
+    assert cluster.do(snapshots_s3.fetch(coordinator, older)).uploaded is False
     assert not cluster.do(snapshots_s3.delete(coordinator, older))
     assert (cluster.do(original.contents()), {*cluster.do(snapshots_s3.stored(coordinator))}) == (before, {*own[1:]})
 
@@ -434,7 +434,7 @@ def test_a_restored_copy_has_its_own_place_in_s3(cluster, store, monkeypatch, tm
     with pytest.raises(Refused) as refusal:
         find("s3://backups/prod", "both")
     assert all(f"{str(each).rstrip('/')} " in refusal.value.hint for each in (original, copy))
-    assert (find(original, "original")).name.startswith(str(original))
+    assert find(original, "original").name.startswith(str(original))
     for each in before:
         cluster.do(original.remove(each.name))
     with pytest.raises(Refused):
