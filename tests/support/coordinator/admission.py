@@ -1,16 +1,22 @@
 """Give a simulated cluster the admission control and the server-side apply of a real API server."""
 
-import copy
+import contextlib
+import threading
+from collections.abc import Iterator
 from typing import Any
+from urllib.parse import urlencode
 
+import httpx
 import yaml
-from kubefort.errors import KubefortError
 from kubefort.model.hosts.connectivity import NAMESPACE
-from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 
-from tests.support.coordinator.fakes import FakeKubernetes
+from tests.explore import rest
 from tests.support.paths import REPOSITORY
-from tests.support.servers.processes import eventually
+
+_APPLY = "application/apply-patch+yaml"
+_MERGE = "application/merge-patch+json"
+_POLICIES = "/apis/admissionregistration.k8s.io/v1"
+_SIMULATED_ONLY = ("pods", "events", "endpointslices", "subjectaccessreviews")
 
 Object = dict[str, Any]
 
@@ -31,72 +37,95 @@ def policy(name: str, resources: list[str], expression: str, operations: tuple[s
     return [definition, binding]
 
 
-class AdmittingKubernetes(FakeKubernetes):
-    """A fake whose objects and Nodes are in a real API server. Pods and all statuses remain simulated."""
+class Admission:
+    """An interceptor that sends requests to a real API server first. Pods, Nodes and lists stay simulated.
 
-    def __init__(self, real: KubernetesClient) -> None:
-        super().__init__()
-        self.real = real
+    The simulator gets each write that the real server accepts, so that its controllers act on it.
+    """
 
-    def dry_running(self) -> AdmittingKubernetes:
-        one = copy.copy(self)
-        one.is_dry = True
-        one.real = self.real.dry_running()
-        return one
+    def __init__(self, client: httpx.Client) -> None:
+        self._client = client
 
-    async def get(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Object | None:
-        if namespace == NAMESPACE or kind == "Node":
-            return await super().get(kind, name, namespace, api_version)
-        live = await self.real.get(kind, name, namespace, api_version)
-        if live is not None and kind in ("DaemonSet", "Deployment"):
-            live["status"] = _rolled_out(live)
-        return live
+    def __call__(self, request: rest.Request) -> rest.Response | None:
+        target, body, query = request.target, request.body, dict(request.target.query)
+        is_for_check = target.namespace == NAMESPACE and target.resource in ("pods", "services")
+        if is_for_check and request.method == "POST":
+            query["dryRun"] = "All"  # only their admission is real
+        elif is_for_check or _stays_simulated(request):
+            return None
+        if target.resource == "nodes" and "metadata" in body:
+            body = body | {"metadata": _without_version(body["metadata"])}
 
-    async def metadata(self, kind: str, name: str, namespace: str = "", api_version: str = "v1") -> Any:
-        return await self.real.metadata(kind, name, namespace, api_version)
+        content_type = "application/json"
+        if request.method == "PATCH":
+            content_type = _APPLY if "force" in query else _MERGE
+        response = self._send(request.method, f"{target.path}?{urlencode(query)}", body, content_type)
+        if response.is_error:
+            return response.status_code, response.json()
+        if target.resource == "nodes" or (request.method != "GET" and not request.is_dry_run):
+            return None
+        found = response.json()
+        if found["kind"] in ("DaemonSet", "Deployment"):
+            found["status"] = _rolled_out(found)
+        return response.status_code, found
 
-    async def apply(self, wanted: Object, manager: str = "") -> Object:
-        return await self.real.apply(wanted)
+    def get(self, path: str) -> Object:
+        return self._send("GET", path).raise_for_status().json()
 
-    async def create_if_missing(self, wanted: Object) -> bool:
-        if wanted["metadata"].get("namespace") == NAMESPACE and wanted["kind"] in ("Pod", "Service"):
-            await self.real.dry_running().create_if_missing(wanted)
-            return self.check.create(wanted)
-        return await self.real.create_if_missing(wanted)
+    def patch(self, path: str, patch: Object, content_type: str = _MERGE) -> None:
+        self._send("PATCH", f"{path}?fieldManager=kubectl-patch", patch, content_type).raise_for_status()
 
-    async def patch_node(self, name: str, patch: Object) -> Object:
-        await self.real.patch_node(name, patch)
-        return await super().patch_node(name, patch)
+    def apply(self, path: str, wanted: Object) -> None:
+        self._send("PATCH", f"{path}?fieldManager=test", wanted, _APPLY).raise_for_status()
 
-    async def delete_node(self, name: str) -> bool:
-        await self.real.delete_node(name)
-        return await super().delete_node(name)
+    def delete(self, path: str) -> None:
+        """Delete an object or a collection, if it exists."""
+        response = self._send("DELETE", path)
+        assert response.is_success or response.status_code == 404, response.text
 
-    async def enforce(self, documents: list[Object], kind: str, name: str, namespace: str = "") -> None:
-        """Add a policy or a webhook, and wait until it refuses an update of this object."""
+    @contextlib.contextmanager
+    def enforcing(self, documents: list[Object], path: str) -> Iterator[None]:
+        """Have a policy or a webhook in force, which must refuse an update of the object at `path`."""
         for document in documents:
-            await self.real.apply(document)
-        await self._wait_for_verdict(kind, name, namespace, is_refused=True)
+            self.apply(_path_of_policy(document), document)
+        try:
+            self._wait_for_verdict(path, is_refused=True)
+            yield
+        finally:
+            for document in documents:
+                self.delete(_path_of_policy(document))
+            self._wait_for_verdict(path, is_refused=False)
 
-    async def lift(self, documents: list[Object], kind: str, name: str, namespace: str = "") -> None:
-        """Undo `enforce`."""
-        for document in documents:
-            await self.real.delete(document["kind"], document["metadata"]["name"], "", document["apiVersion"])
-        await self._wait_for_verdict(kind, name, namespace, is_refused=False)
+    def _wait_for_verdict(self, path: str, *, is_refused: bool) -> None:
+        for _ in range(1200):
+            response = self._send(
+                "PATCH", f"{path}?dryRun=All", {"metadata": {"annotations": {"probe": "yes"}}}, _MERGE
+            )
+            if response.is_error == is_refused:
+                return
+            threading.Event().wait(0.05)  # time.sleep would only move the simulated clock
+        raise AssertionError(response.text)
 
-    async def _wait_for_verdict(self, kind: str, name: str, namespace: str, *, is_refused: bool) -> None:
-        api_version = "apps/v1" if kind in ("DaemonSet", "Deployment") else "v1"
-        patch = {"metadata": {"annotations": {"probe": "yes"}}}
+    def _send(self, method: str, path: str, body: Object | None = None, content_type: str = "") -> httpx.Response:
+        headers = {"Content-Type": content_type} if body else {}
+        return self._client.request(method, path, json=body or None, headers=headers)
 
-        async def has_verdict() -> None:
-            error = None
-            try:
-                await self.real.dry_running().patch(kind, name, patch, namespace, api_version)
-            except KubefortError as raised:
-                error = raised
-            assert (error is not None) == is_refused, error
 
-        await eventually(has_verdict)
+def _stays_simulated(request: rest.Request) -> bool:
+    target = request.target
+    if not target.resource or target.part or target.resource in _SIMULATED_ONLY:
+        return True
+    return request.method == "GET" and (target.resource == "nodes" or not target.name)
+
+
+def _without_version(metadata: Object) -> Object:
+    """Return a simulated Node's metadata without what only the simulator knows."""
+    return {key: value for key, value in metadata.items() if key not in ("resourceVersion", "uid")}
+
+
+def _path_of_policy(document: Object) -> str:
+    plural = f"{document['kind'].lower()}s".replace("policys", "policies")
+    return f"{_POLICIES}/{plural}/{document['metadata']['name']}"
 
 
 def _rolled_out(workload: Object) -> Object:
