@@ -167,7 +167,7 @@ def test_fencing_can_be_changed_while_an_apply_waits(simulate):
 
 def test_a_pause_is_reported_and_a_resume_checks_again(cluster):
     coordinator, runner = cluster.coordinator, cluster.runner
-    id = (cluster.start("restart", RestartArguments("kubelet", gate=closed_window()))).id
+    id = cluster.start("restart", RestartArguments("kubelet", gate=closed_window())).id
     waits_in(cluster, id, "gate")
     cluster.call("AbortOperation", id=id, pause=True)
     cluster.finish(id)

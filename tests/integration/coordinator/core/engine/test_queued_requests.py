@@ -280,9 +280,9 @@ def test_settings_are_checked_for_the_new_version_and_go_first_if_the_upgrade_ne
 )
 def test_the_coordinator_starts_no_plan_until_its_losses_are_confirmed(cluster, settings, kind):
     request = ApplyArguments("f", cluster_file(**settings))
-    (loss,) = (start_plan(cluster, "apply", request, dry_run=True)).operations[0].losses
+    (loss,) = start_plan(cluster, "apply", request, dry_run=True).operations[0].losses
     with pytest.raises(KubefortError) as refused:
         start_plan(cluster, "apply", request)
     assert (loss.kind, type(refused.value), statuses(cluster)) == (kind, Refused, [])
     confirmed = ApplyArguments("f", request.content, confirmed=(loss.message,))
-    assert (start_plan(cluster, "apply", confirmed)).operations
+    assert start_plan(cluster, "apply", confirmed).operations

@@ -74,6 +74,6 @@ def test_apply_gives_its_options_to_each_rollout_and_does_not_ignore_new_ones(si
 def test_a_key_of_the_control_plane_is_rotated_without_the_workers(simulate):
     cluster = simulate(1, 1)
     request = RotateArguments(("front-proxy",), "accept", skipped=("w1",), gate=QUICK_GATE)
-    id = (cluster.start("rotate", request)).id
-    assert (cluster.finish(id)).status == "succeeded"
+    id = cluster.start("rotate", request).id
+    assert cluster.finish(id).status == "succeeded"
     assert "w1" not in str(cluster.coordinator.records.require_operation(id).arguments["hosts"])

@@ -46,7 +46,7 @@ def test_rollback_runs_in_reverse_order(simulate):
 
 def test_rollback_is_refused_if_the_old_bundle_cannot_run_later_settings(simulate):
     cluster = simulate(1, 0)
-    assert (upgrade(cluster)).status == "succeeded"
+    assert upgrade(cluster).status == "succeeded"
     cluster.coordinator.publisher.update_host("cp1", run_modes={"kube-controller-manager": "systemd"})
     with pytest.raises(KubefortError, match=f"{OLD}.*kube-controller-manager"):
         cluster.start("upgrade", BACK)
