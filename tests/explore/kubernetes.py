@@ -99,7 +99,12 @@ class Api:
                 items = [*filter(selects, items)]
             if "as=Table" in accept:
                 return 200, rest.table(resource, items)
-            return 200, {"metadata": {"resourceVersion": str(self.data.revision)}, "items": items}
+            start = int(query.get("continue", 0))
+            end = start + int(query.get("limit", len(items)))
+            metadata = {"resourceVersion": str(self.data.revision)}
+            if end < len(items):
+                metadata["continue"] = str(end)
+            return 200, {"metadata": metadata, "items": items[start:end]}
 
         sent: Object = msgspec.json.decode(body) if body else {}
         if resource == "subjectaccessreviews":

@@ -146,7 +146,7 @@ class Loop(asyncio.AbstractEventLoop):
             sys.set_asyncgen_hooks(*hooks)
 
     def _finalize(self, generator: Any) -> None:
-        self.call_soon(self.create_task, _close(generator))
+        self.call_soon(lambda: self.create_task(_close(generator)))  # the loop may never run again
 
     def _next_timer(self) -> None:
         when, _, handle = heapq.heappop(self._timers)
