@@ -79,7 +79,7 @@ async def _simulate(scenario: Scenario, directory: Path, fleet: Fleet, control_p
         victims = [workload for workload in scenario.workloads if workload.name in scenario.fault.victims]
         history.bad_version_victims = [workload.key for workload in victims]
     await fleet.start()
-    credentials = fleet.world.coordinator.credentials
+    credentials = fleet.loopback.coordinator.credentials
     await control_plane.start(credentials.ca("kubernetes"), credentials.ca("etcd"))
     await asyncio.start_server(answer_health_check, "0.0.0.0", PORT, ssl=control_plane.server_tls())
     api = control_plane.client("owner")

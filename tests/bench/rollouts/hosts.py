@@ -1,32 +1,26 @@
 """The real coordinator, and simulated agents that upgrade, reboot or configure the simulated kubelets."""
 
 import asyncio
-import contextlib
 import itertools
 import time
 import uuid
-from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
-import grpc.aio
-from kfctl.api import credentials
 from kubefort.model import document
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Condition, NodeStatus
 from kubefort.model.operations.operation import BootstrapArguments
 from kubefort.model.settings.cluster import Cluster, HostEntry, NodePool
-from kubefort.v1 import fleet_pb2
+from kubefort.v1.control_pb2 import CreateTokenRequest, StartOperationRequest
 from msgspec.structs import replace
 
 from tests.bench.rollouts.history import History, HostChange, HostSettings
 from tests.bench.rollouts.kubelets import Kubelet, Kubelets
+from tests.bench.rollouts.link import LinkedHost
 from tests.bench.rollouts.scenario import CONTROL_PLANE, NEW_VERSION, OLD_VERSION, ZONE, Scenario, worker_names
 from tests.bench.rollouts.settings import SETTINGS, Harm, Setting, SettingName, harm_of
 from tests.explore.bundles import bundle
-from tests.support.coordinator.fakes import Fakes
-from tests.support.coordinator.running import Running
-from tests.support.coordinator.world import Host, World
+from tests.support.coordinator.loopback import Loopback
 
 RESTART_S = 1.0
 BOOT_S = 2.0
@@ -37,44 +31,6 @@ KUBELET_LOG = ('"Failed to start ContainerManager" err="invalid Node Allocatable
 SANDBOX_ERROR = (
     'failed to setup network for sandbox: plugin type="bridge" failed (add): failed to find plugin "missing"'
 )
-
-
-class SharedStream:
-    """An agent's stream to the coordinator, to which several tasks can write. It also stands in for the stub."""
-
-    def __init__(self, stub: Any) -> None:
-        self._stub = stub
-        self._call = stub.Connect()
-        self._writing = asyncio.Lock()
-
-    def __getattr__(self, name: str) -> Any:
-        if name == "Connect":
-            return lambda: self
-        return getattr(self._stub, name)
-
-    def __aiter__(self) -> AsyncIterator[Any]:
-        answers: AsyncIterator[Any] = aiter(self._call)
-        return answers
-
-    async def write(self, request: fleet_pb2.ConnectRequest) -> None:
-        async with self._writing:
-            await self._call.write(request)
-
-
-class ReportingHost(Host):
-    """A host that can also report between two specs."""
-
-    _shared: SharedStream | None = None
-
-    async def _stream(self, stub: Any) -> None:
-        self._shared = SharedStream(stub)
-        await super()._stream(self._shared)
-
-    async def report(self, status: NodeStatus) -> None:
-        """Send a status. It is lost if the host is not connected."""
-        if self._shared is not None:
-            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                await self._shared.write(fleet_pb2.ConnectRequest(status=document.encode(status)))
 
 
 def _started_kubelet() -> Condition:
@@ -92,7 +48,7 @@ def _is_in_force(setting: Setting, cluster: Cluster) -> bool:
 class Agent:
     """An agent that registers its node, changes the kubelet's version and settings, and reboots, as its spec says."""
 
-    def __init__(self, host: ReportingHost, kubelets: Kubelets, history: History, zone: str | None) -> None:
+    def __init__(self, host: LinkedHost, kubelets: Kubelets, history: History, zone: str | None) -> None:
         self._host = host
         self._labels = {ZONE: zone} if zone else {}
         self._history = history
@@ -105,7 +61,7 @@ class Agent:
         self._condition = _started_kubelet()
         self._restarts = itertools.count(1)
         self._status: NodeStatus | None = None
-        host.fault = self._apply
+        host.on_spec = self._apply
 
     def _apply(self, spec: NodeSpec, status: NodeStatus) -> NodeStatus:
         """Start what the spec asks for, and return the status to report."""
@@ -142,7 +98,7 @@ class Agent:
             self._crash_loop.cancel()
         if harm == "kubelet-crashes":
             self._crash_loop = self._tasks.create_task(self._keep_crashing())
-        self._host.fails = {"pod", "service", "dns"} if harm == "pods-are-unreachable" else set()
+        self._host.failing_steps = {"pod", "service", "dns"} if harm == "pods-are-unreachable" else set()
         self._kubelet.sandbox_error = SANDBOX_ERROR if harm == "pods-do-not-start" else None
         if harm in ("kubelet-crashes", "pods-do-not-start"):
             self._kubelet.starts_pods.clear()
@@ -154,7 +110,7 @@ class Agent:
         while True:
             await asyncio.sleep(CRASHING_UP_S)
             restarts = next(self._restarts)
-            await self._report(
+            self._report(
                 Condition(
                     "kubelet",
                     ok=False,
@@ -165,13 +121,12 @@ class Agent:
                 )
             )
             await asyncio.sleep(CRASHING_DOWN_S)
-            await self._report(_started_kubelet())
+            self._report(_started_kubelet())
 
-    async def _report(self, condition: Condition) -> None:
+    def _report(self, condition: Condition) -> None:
         assert self._status is not None
         self._condition = condition
-        # Cancelling a write would end the stream.
-        await asyncio.shield(self._host.report(replace(self._status, conditions=(condition,))))
+        self._host.report(replace(self._status, conditions=(condition,)))
 
     async def _change_version(self, version: str) -> None:
         is_upgrade = version == NEW_VERSION
@@ -199,36 +154,40 @@ class Fleet:
 
     def __init__(self, directory: Path, scenario: Scenario) -> None:
         self._scenario = scenario
-        self.world = World(directory)
-        self.config = directory / "kfctl.json"
-        self._running = Running(self.world, Fakes())  # the fakes are never installed
+        self.loopback = Loopback(directory)
+        self.loopback.on_start.clear()  # etcd is real
+        self.config = self.loopback.config
         self._entries = [HostEntry(CONTROL_PLANE, "control-plane")]
         for name in worker_names(scenario.workers):
             self._entries.append(HostEntry(name, "worker", pool=scenario.pools.get(name, "")))
 
     async def start(self) -> None:
         """Start the coordinator, and a bootstrap that creates the cluster's CAs and then waits for the hosts."""
-        world = self.world
-        await world.start()
-        for name, controller in world.server.controllers.items():
+        loopback = self.loopback
+        await loopback.start()
+        for name, controller in loopback.server.controllers.items():
             if not controller.essential and name != "cordons":  # these run already
-                world.start_controller(name)
+                loopback.start_controller(name)
         for version in (OLD_VERSION, NEW_VERSION):
-            world.coordinator.bundles.add(bundle(world.directory / version, version))
-        credentials.save(self.config, credentials.admitted(world.fleet_address, world.operator))
+            loopback.coordinator.bundles.add(bundle(loopback.directory / version, version))
         pool_names = sorted(set(self._scenario.pools.values()))
         pools = tuple(NodePool(name, labels={"hardware": name}) for name in pool_names)
         cluster = Cluster(OLD_VERSION, store="sqlite", key_algorithm="ECDSA-P256", node_pools=pools)
         arguments = BootstrapArguments(cluster, CONTROL_PLANE, tuple(self._entries))
-        self._bootstrap = await self._running.start("bootstrap", arguments)
+        async with loopback.control() as stub:
+            await stub.StartOperation(StartOperationRequest(kind="bootstrap", arguments=document.encode(arguments)))
 
     async def join_hosts(self, kubelets: Kubelets, history: History) -> None:
         """Join all hosts, and wait for the end of the bootstrap."""
+        loopback = self.loopback
         for number, entry in enumerate(self._entries, start=1):
-            host = ReportingHost(self.world, entry.name, address=f"192.0.2.{number}", networks=("192.0.2.0/24",))
-            self.world.hosts.append(host)
+            host = LinkedHost(loopback, entry.name, f"192.0.2.{number}")
+            loopback.hosts.append(host)
             Agent(host, kubelets, history, self._scenario.zones.get(entry.name))
-            await host.enrol(await self.world.token(entry.role, pool=entry.pool))
+            async with loopback.control() as stub:
+                created = await stub.CreateToken(CreateTokenRequest(role=entry.role, uses=1, pool=entry.pool))
+            await host.enrol(created.token)
             host.start()
-        state = await self._running.end(self._bootstrap.id)
+        await loopback.until(lambda: loopback.server.runner.state("bootstrap-1").status != "running")
+        state = loopback.server.runner.state("bootstrap-1")
         assert state.status == "succeeded", f"the bootstrap has {state.status}: {state.error}"
