@@ -41,7 +41,8 @@ from tests.explore.host import Host
 from tests.explore.kubernetes import Api
 from tests.explore.process import HostProcess
 from tests.explore.shell import Shell
-from tests.explore.simulation import SHORTCUTS, Simulation
+from tests.explore.shortcuts import SHORTCUTS
+from tests.explore.simulation import Simulation
 
 LONGEST_WAIT_S = 4 * 3600.0
 """A test fails if what it waits for takes longer."""

@@ -6,9 +6,7 @@ By default the coordinator starts on cp1, and with three control-plane hosts eac
 import asyncio
 import contextlib
 import functools
-import hashlib
 import logging
-import math
 import os
 import pickle
 import pkgutil
@@ -33,12 +31,11 @@ from click.testing import Result
 from kfctl.api import credentials
 from kfctl.main import cli
 from kubefort import __version__
-from kubefort.config import flag_probe, kubectl_yaml
+from kubefort.config import flag_probe
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
-from kubefort.model import bounds, document
+from kubefort.model import document
 from kubefort.model.hosts.spec import EtcdMembership
-from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import BootstrapArguments, OperationState
 from kubefort.model.settings.cluster import Cluster, HostEntry, StoreSetting, VirtualIP
 from kubefort.pki import identity
@@ -51,7 +48,6 @@ from kubefort_coordinator.core.checks.startup import STABLE_S
 from kubefort_coordinator.core.clients.kubernetes import http
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
-from kubefort_coordinator.core.desired.credentials import ClientPems
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.pki import tokens
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
@@ -65,6 +61,7 @@ from tests.explore.etcd import Data, Member, Raft
 from tests.explore.host import API_SERVER, BAD_UNIT, ETCD, KUBELET, Agent, Host
 from tests.explore.kubernetes import EVICTED_S, NOT_READY_S, Api
 from tests.explore.loop import Loop
+from tests.explore.objects import deployment
 from tests.explore.process import (
     HERE,
     CoordinatorProcess,
@@ -77,6 +74,7 @@ from tests.explore.process import (
 )
 from tests.explore.promises import Promises
 from tests.explore.shell import Shell
+from tests.explore.shortcuts import FOR_LONG_RUNS, SHORTCUTS
 
 RELEASES = {"v1.34.3": "3.5.26", "v1.35.6": "3.6.13", "v1.36.2": "3.6.13"}
 """The bundles, as Kubernetes version → etcd version. A cluster starts with the first."""
@@ -93,58 +91,7 @@ CONTROLLERS = (
 ADDRESS, VIP = "192.0.2.254", "192.0.2.250"
 IDLE_S, STALLED_S, LONGEST_S = 60.0, 2400.0, 6 * 3600.0
 """A cluster has settled if nothing has happened for this long without and with a running operation, or else at last."""
-WEB = {
-    "apiVersion": "apps/v1",
-    "kind": "Deployment",
-    "metadata": {"name": "web", "namespace": "default"},
-    "spec": {
-        "replicas": 2,
-        "selector": {"matchLabels": {"app": "web"}},
-        "template": {"metadata": {"labels": {"app": "web"}}, "spec": {"containers": [{"name": "web"}]}},
-    },
-}
-_dump = functools.lru_cache(64)(
-    lambda pickled, dump=kubectl_yaml.dump, **options: dump(pickle.loads(pickled), **options)
-)
-_within_bounds: set[bytes] = set()
-
-
-def _bounded(value: Any, *limits: Any, real: Any = bounds.bounded, **options: Any) -> Any:
-    """Check a status only once, although an agent repeats it with another time every ten seconds."""
-    if not isinstance(value, NodeStatus):
-        return real(value, *limits, **options)
-    timeless = msgspec.structs.replace(value, facts=msgspec.structs.replace(value.facts, time=0.0))
-    key = hashlib.sha256(document.encode(timeless) + repr((limits[0], limits[2:], options)).encode()).digest()
-    if key in _within_bounds and math.isfinite(value.facts.time):
-        return value
-    result = real(value, *limits, **options)
-    if result == value:
-        _within_bounds.add(key)
-    return result
-
-
-SHORTCUTS: dict[str, Any] = {
-    # These take most of the time, and decide nothing here.
-    "kubefort.model.bounds.bounded": _bounded,
-    "kubefort.config.kubectl_yaml.dump": lambda value, **options: _dump(pickle.dumps(value), **options),
-    "kubefort_coordinator.core.desired.credentials.VersionedCredentials.client_tls": lambda *_: ClientPems(
-        b"", b"", b""
-    ),
-    "kubefort_coordinator.core.util.memory.trim": bool,
-    "kubefort_coordinator.features.replication.leadership.POLL_INTERVAL_S": 2.0,
-    "kubefort_coordinator.core.engine.controller.Controller.deadline_s": None,  # the simulated clock jumps
-    "kubefort_coordinator.core.operations.upgrade.cluster_phases.SNAPSHOT_COUNT": 1,
-}
-_FOR_LONG_RUNS: dict[str, Any] = {
-    # Days pass sooner without these bounds, and if these controllers run less often.
-    "kubefort.model.bounds.bounded": lambda value, *_: value,
-    "kubefort_coordinator.features.address_changes.controller.HostAddresses.delay_s": 240.0,
-    "kubefort_coordinator.features.address_changes.controller.HostAddresses.interval_s": 240.0,
-    "kubefort_coordinator.features.health.applications.READ_S": 86400.0,
-    "kubefort_coordinator.features.health.applications.MIN_PAUSE_S": 60.0,
-    "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.delay_s": 240.0,
-    "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.interval_s": 240.0,
-}
+WEB = deployment("web")
 IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
@@ -177,7 +124,7 @@ class Simulation:
     """
 
     agent_class = Agent
-    shortcuts = SHORTCUTS | _FOR_LONG_RUNS
+    shortcuts = SHORTCUTS | FOR_LONG_RUNS
     leader: Host
     server: Server
     coordinator: Coordinator

@@ -29,15 +29,11 @@ from kubefort_coordinator.features.backups import snapshots
 
 from tests.explore.etcd import minor
 from tests.explore.host import ETCD, Host
+from tests.explore.objects import budget
 from tests.explore.process import HostProcess, has_copy
 from tests.explore.simulation import Simulation
 
-BUDGET = {
-    "apiVersion": "policy/v1",
-    "kind": "PodDisruptionBudget",
-    "metadata": {"name": "web", "namespace": "default"},
-    "spec": {"maxUnavailable": 0, "selector": {"matchLabels": {"app": "web"}}},
-}
+BUDGET = budget("web")
 
 
 def take(simulation: Simulation, line: str) -> bool:
