@@ -202,8 +202,9 @@ class FleetHost(Host):
 class SlowAgent(Agent):
     """An agent whose downloads and restarts take time."""
 
-    def __init__(self, simulation: BusySimulation, host: Host, *, is_worker: bool) -> None:
+    def __init__(self, simulation: BusySimulation, host: Host) -> None:
         super().__init__(simulation, host)
+        is_worker = host not in simulation.hosts[:CONTROL_PLANES]
         self.restart_s = WORKER_RESTART_S if is_worker else CONTROL_PLANE_RESTART_S
         self._fleet, self._megabytes = simulation, WORKER_MB if is_worker else CONTROL_PLANE_MB
         self._has_new_version = False
@@ -224,12 +225,10 @@ class BusySimulation(explorer.Simulation):
     computed from the API requests.
     """
 
-    def __init__(self, directory: Path, seed: int) -> None:
-        machine = Host("coordinator", explorer.ADDRESS)
-        explorer.set_up(directory, machine)
-        super().__init__(
-            directory, explorer.State(explorer.next_noon(), apart=machine), dict.fromkeys((OLD, NEW), ETCD_VERSION)
-        )
+    agent_class = SlowAgent
+
+    def __init__(self, directory: Path, state: explorer.State, seed: int) -> None:
+        super().__init__(directory, state, dict.fromkeys((OLD, NEW), ETCD_VERSION))
         self.cluster = BusyCluster(self.loop, seed)
         self.requests, self.loop.exact = 0, True
         self._cpu_s = self._link_free_at = 0.0
@@ -262,11 +261,14 @@ class BusySimulation(explorer.Simulation):
         code, answer = self.cluster.answer(method, path, body, accept)
         self.cluster.reconcile()
         self.requests += 1
-        self._cpu_s += REQUEST_CPU_S + len(answer) / BYTES_PER_S
-        await asyncio.sleep(REQUEST_S + len(answer) / BYTES_PER_S)
+        await self._spend_time_on(answer)
         if len(answer) > (max_bytes or http.MAX_RESPONSE_BYTES):
             raise http.TooLarge(f"the response from {url} exceeds its limit")
         return http.Response(code, answer)
+
+    async def _spend_time_on(self, answer: bytes) -> None:
+        self._cpu_s += REQUEST_CPU_S + len(answer) / BYTES_PER_S
+        await asyncio.sleep(REQUEST_S + len(answer) / BYTES_PER_S)
 
     def _lines(self, tls: None, url: str, *_: object) -> AsyncGenerator[bytes]:
         raise NotImplementedError("this simulation has no watches")
@@ -294,7 +296,7 @@ class BusySimulation(explorer.Simulation):
         number = len(self.hosts)
         host = FleetHost(name, f"10.0.{number // 250}.{number % 250 + 1}")
         self.enrol(host, token)
-        self.agents[host] = SlowAgent(self, host, is_worker=number >= CONTROL_PLANES)
+        self.agents[host] = SlowAgent(self, host)
 
     def bootstrap(self, hosts: int) -> None:
         coordinator = self.coordinator
@@ -324,11 +326,18 @@ class BusySimulation(explorer.Simulation):
         return next(found, None)
 
 
+def new_state(directory: Path) -> explorer.State:
+    """Set up a coordinator on a machine of its own, without hosts."""
+    machine = Host("coordinator", explorer.ADDRESS)
+    explorer.set_up(directory, machine)
+    return explorer.State(explorer.next_noon(), apart=machine)
+
+
 @contextlib.contextmanager
 def simulated(hosts: int, seed: int) -> Iterator[BusySimulation]:
     """Yield a cluster without workloads."""
     with tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY) as name:
-        simulation = BusySimulation(Path(name), seed)
+        simulation = BusySimulation(Path(name), new_state(Path(name)), seed)
         with simulation:
             simulation.bootstrap(hosts)
             yield simulation

@@ -1,6 +1,5 @@
 """The API server of `make bench-busy`: the explorer's, with indexes, paging, tables and cached JSON for 10,000 pods."""
 
-import itertools
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -36,7 +35,7 @@ class IndexedApi(Api):
         self._indexes: defaultdict[tuple[str, str, str], dict[Key, Object]] = defaultdict(dict)
         self._encoded: defaultdict[str, dict[Key, bytes]] = defaultdict(dict)
         self._lists: dict[int, tuple[int, list[bytes]]] = {}
-        self._list_ids = itertools.count()
+        self._list_count = 0
 
     def changed(self, resource: str, old: Object | None, new: Object | None) -> None:
         """React to an object that was created, changed or removed."""
@@ -122,7 +121,8 @@ class IndexedApi(Api):
                 return 410, msgspec.json.encode(rest.status(410, "Expired")[1])
             revision, items = self._lists[id]
         else:
-            id, start, revision = next(self._list_ids), 0, self.data.revision
+            self._list_count += 1
+            id, start, revision = self._list_count, 0, self.data.revision
             items = self._items(resource, self._select(resource, namespace, query))
         limit = 0 if query.get("resourceVersion") == "0" else int(query.get("limit", 0))
         end, metadata = start + (limit or len(items)), {"resourceVersion": str(revision)}

@@ -6,6 +6,7 @@ It uses none of Kubefort's logic. Pods take time to start and to stop; controlle
 import asyncio
 import contextvars
 import functools
+import heapq
 import math
 import random
 import time
@@ -59,13 +60,14 @@ class BusyCluster(IndexedApi):
         super().__init__()
         self.bad_version = ""
         self.broken_nodes: set[str] = set()
-        self.crashes: Callable[[Object], bool] = lambda pod: False
+        self.crashes: Callable[[Object], bool] = _never
         self.emptied: set[Key] = set()
         self.budget_violations = self.evictions = self.most_cordoned = 0
         self.zone_violations = 0
         self._zones: dict[str, str] = {}  # node → its zone, if it has one
-        self._loop, self._random = loop, random.Random(seed)
-        self._context = contextvars.copy_context()  # a timer must not end with the coordinator whose request set it
+        self.loop = loop
+        self._random = random.Random(seed)
+        self._timers: list[float] = []  # a heap of the times at which `_later` acts
         self._due: dict[tuple[str, str, str], None] = {}  # the workloads to reconcile
         self._pending: dict[Key, None] = {}  # the pods that the scheduler has yet to try
         self._serving: set[str] = set()  # the UIDs of the pods that are ready and not terminating
@@ -73,6 +75,10 @@ class BusyCluster(IndexedApi):
         self._used: dict[str, list[int]] = {}  # node → millicores, MiB, pods
         self._load: dict[str, float] = {}  # node → its allocated share, and a random part that breaks ties
         self._templates: dict[str, Object] = {}  # by their hash
+
+    def __getstate__(self) -> dict[str, object]:
+        """Leave out the loop with its timers, so pickle only a cluster whose pods have all started."""
+        return vars(self) | {"loop": None}
 
     def changed(self, resource: str, old: Object | None, new: Object | None) -> None:
         found = new or old
@@ -240,7 +246,16 @@ class BusyCluster(IndexedApi):
                 action(current)
                 self.reconcile()
 
-        self._loop.call_later(seconds, act, context=self._context)
+        # In a context of its own, the timer does not end with the coordinator whose request has set it.
+        self.loop.call_later(seconds, act, context=contextvars.Context())
+        heapq.heappush(self._timers, self.loop.time() + seconds)
+
+    def quiet_for_s(self) -> float:
+        """Return the time until a pod next starts, exits or is gone by itself, or infinity."""
+        now = self.loop.time()
+        while self._timers and self._timers[0] <= now:
+            heapq.heappop(self._timers)
+        return self._timers[0] - now if self._timers else math.inf
 
     def _started(self, pod: Object) -> None:
         if not _is_live(pod) or self._count_serving([pod]):
@@ -499,6 +514,10 @@ class BusyCluster(IndexedApi):
         status = {"desiredNumberScheduled": nodes, "currentNumberScheduled": len(pods)}
         status |= {"updatedNumberScheduled": len(live) - len(outdated), "numberUnavailable": nodes - ready}
         self._report("daemonsets", workload, status | {"numberReady": ready, "numberAvailable": ready})
+
+
+def _never(pod: Object) -> bool:
+    return False
 
 
 def _is_live(pod: Object) -> bool:

@@ -1,44 +1,88 @@
 """Set up workloads and run commands on the simulated cluster of `make bench-busy`, for tests."""
 
+import asyncio
 import contextlib
+import functools
 import json
+import pickle
+import shutil
+import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from kubefort.model.operations.operation import OperationState
 
 from tests.bench import busy
 from tests.bench.busy_api import Key, key_of
 from tests.bench.busy_cluster import TYPO, BusyCluster
+from tests.explore import simulation as explorer
 from tests.explore.rest import Object
 
 HOUR_S = 3600.0
+MIN_STEP_S, MAX_STEP_S = 2.0, 30.0
+SEED = 1
 _KINDS = ("upgrade", "reboot", "restart", "drain", "reset")
+
+
+class CoarseSimulation(busy.BusySimulation):
+    """Requests take no time, and outside kfctl, timers fire only at the end of each `step`.
+
+    A rollout polls twice a second, and with the benchmark's exact timers that would be most of a test's work.
+    """
+
+    def __init__(self, directory: Path, state: explorer.State) -> None:
+        super().__init__(directory, state, SEED)
+        self.loop.exact = False
+
+    def step(self, seconds: float) -> None:
+        self.loop.block(seconds)
+        self.loop.run_for(0.0)
+
+    async def _spend_time_on(self, answer: bytes) -> None:
+        await asyncio.sleep(0)
+
+    def command(self, *arguments: str) -> str:
+        return self.kfctl(*arguments).output
 
 
 @dataclass
 class Site:
-    simulation: busy.BusySimulation
+    """Time passes in steps that grow while nothing happens. A test that measures a duration sets `max_step_s`."""
+
+    simulation: CoarseSimulation
     tenants: busy.Tenants
     cluster: BusyCluster
+    max_step_s: float = MAX_STEP_S
 
     @property
     def state(self) -> OperationState:
         own = (each for each in self.simulation.operations if each.kind in _KINDS)
         return self.simulation.server.runner.state([*own][-1].id)
 
+    def wait(self, seconds: float, until: Callable[[], object] = bool) -> None:
+        """Let this much time pass, or less if the condition becomes true."""
+        loop = self.simulation.loop
+        end = loop.now + seconds
+        quiet_since = loop.now
+        while loop.now < end and not until():
+            revision = self.cluster.data.revision
+            # A step that passed a pod's crash would let the rollout see an uptime that the pod never had.
+            step_s = max(MIN_STEP_S, min((loop.now - quiet_since) / 2, self.cluster.quiet_for_s()))
+            self.simulation.step(min(step_s, self.max_step_s, end - loop.now))
+            if self.cluster.data.revision != revision or loop.active_at > quiet_since:
+                quiet_since = loop.now
+
     def until(self, condition: Callable[[], object]) -> None:
-        for _ in range(int(4 * HOUR_S)):
-            if condition():
-                return
-            self.simulation.loop.run_for(1.0)
-        raise AssertionError(f"the condition never held: {self.state}")
+        self.wait(4 * HOUR_S, condition)
+        assert condition(), f"the condition never held: {self.state}"
 
     def end(self, *command: str) -> OperationState:
         """Run a command, if there is one, and return the rollout when it no longer runs."""
         if command:
             self.simulation.command(*command)
         self.until(lambda: self.state.status != "running")
+        self.wait(1.0)  # until the controller has released the nodes that are still cordoned
         return self.state
 
     def deploy(self, size: int, *, on: str = "", **options: bool) -> Key:
@@ -47,7 +91,7 @@ class Site:
         self.cordon([name for name in others if name != on], True)
         key = self.tenants.create(size, **{"has_budget": False, **options})
         self.cordon(others, False)
-        self.simulation.loop.run_for(60.0)
+        self.wait(60.0)
         return key
 
     def cordon(self, names: list[str], unschedulable: bool) -> None:
@@ -77,7 +121,7 @@ class Site:
             self.change("statefulsets", key, {"spec": {"replicas": size}})
             self.cordon(everywhere, False)
         self.cluster.most_cordoned = 0
-        self.simulation.loop.run_for(60.0)
+        self.wait(60.0)
         if is_local:
             for pod in self.pods(key):
                 self.cluster.bind_local_volume(pod)
@@ -111,7 +155,26 @@ class Site:
         return [len(batch) for batch in own if batch[0].startswith("w")]
 
 
+@functools.cache
+def _template(workers: int) -> tuple[tempfile.TemporaryDirectory[str], bytes]:
+    """Bootstrap a cluster. Return its directory, and its state and objects as a pickle."""
+    directory = tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY)
+    state = busy.new_state(Path(directory.name))
+    with CoarseSimulation(Path(directory.name), state) as simulation:
+        simulation.bootstrap(busy.CONTROL_PLANES + workers)
+        state.now = simulation.loop.now
+    return directory, pickle.dumps((state, simulation.cluster))
+
+
 @contextlib.contextmanager
 def with_workers(workers: int) -> Iterator[Site]:
-    with busy.simulated(busy.CONTROL_PLANES + workers, seed=1) as simulation:
-        yield Site(simulation, busy.Tenants(simulation.cluster, workers, seed=1), simulation.cluster)
+    """Yield a copy of a cluster without workloads. Each size is bootstrapped once in a process."""
+    template, pickled = _template(workers)
+    state, cluster = pickle.loads(pickled)
+    with tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY) as directory:
+        shutil.copytree(template.name, directory, dirs_exist_ok=True)
+        simulation = CoarseSimulation(Path(directory), state)
+        simulation.cluster = cluster
+        cluster.loop = simulation.loop
+        with simulation:
+            yield Site(simulation, busy.Tenants(cluster, workers, SEED), cluster)

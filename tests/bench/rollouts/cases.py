@@ -1,4 +1,4 @@
-"""Fixed clusters, each with a fault that a rollout once had. CLUSTER=NAME runs one, and so does `make test`."""
+"""Fixed clusters, each with a fault that a rollout once had. CLUSTER=NAME runs one, and `make e2e` runs several."""
 
 from tests.bench.rollouts.scenario import Action, Attempt, Fault, Guard, Scenario, Workload
 

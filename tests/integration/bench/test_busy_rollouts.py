@@ -86,7 +86,7 @@ def test_a_displaced_pod_that_returns_with_its_owners_broken_update_does_not_cou
     key = site.deploy(4, is_stateful=True, on="w001")
     container = {"name": "app", "command": [TYPO]}
     site.change("statefulsets", key, {"spec": {"template": {"spec": {"containers": [container]}}}})
-    site.simulation.loop.run_for(60.0)
+    site.wait(60.0)
     site.simulation.command("restart", "kubelet", "--host=w001", "--host=w002")
     site.until(lambda: site.state.phases[0].status == "done")
     site.cluster.answer("DELETE", f"/api/v1/namespaces/{key[0]}/pods/{key[1]}-2?gracePeriodSeconds=0")
@@ -123,7 +123,7 @@ def test_the_confirmation_does_not_cover_downtime_that_the_plan_did_not_list(sit
         site.change("nodes", ("", name), {"spec": {"taints": [{"key": "gpu", "effect": "NoSchedule"}]}})
     assert (site.end().status, site.cluster.emptied) == ("paused", set())
     assert "--ignore-workloads" in site.state.hint
-    site.simulation.loop.run_for(60.0)
+    site.wait(60.0)
     assert site.end("node", "reboot", "w001", "w002").status == "succeeded", "the new plan lists the workload"
 
 
@@ -133,7 +133,7 @@ def test_a_workload_without_a_pod_elsewhere_gets_the_last_free_place(site: Site)
     site.deploy(1, on="w001")
     site.cordon(["w003"], True)
     site.simulation.command("node", "reboot", "w001")
-    site.simulation.loop.run_for(STOP_S + 10)
+    site.wait(STOP_S + 10)
     assert "w002" in [each["spec"].get("nodeName") for each in site.cluster.all("pods") if "app2-" in key_of(each)[1]]
 
 
@@ -164,7 +164,7 @@ def test_a_soak_goes_on_after_a_restart_of_the_coordinator(site: Site) -> None:
     site.simulation.command("restart", "kubelet", "--host=w001", "--host=w002", "--canary", "w001", "--soak", "6m")
     site.until(lambda: site.is_at("gate", "w002"))
     began = site.simulation.loop.now
-    site.simulation.loop.run_for(4.5 * 60)
+    site.wait(4.5 * 60)
     site.simulation.crash_coordinator()
     site.until(lambda: not site.is_at("gate", "w002"))
     assert 6 <= (site.simulation.loop.now - began) / 60 < 8
@@ -206,7 +206,7 @@ def test_a_full_cluster_is_drained_only_as_far_as_its_pods_find_capacity() -> No
     with with_workers(30) as site:
         for _ in range(81):  # 27 of the 28 pods that a worker holds
             site.tenants.create(10, has_budget=False)
-        site.simulation.loop.run_for(60.0)
+        site.wait(60.0)
         hosts = [f"w{number:03}" for number in range(1, 5)]
         site.simulation.command("upgrade", "apply", busy.NEW)
         site.until(lambda: site.state.status != "running" or site.is_at("upgrade-nodes", hosts[-1]))

@@ -51,7 +51,7 @@ def test_a_worker_with_a_last_ready_pod_goes_after_the_other_zone(site: Site) ->
 def test_selectors_choose_the_hosts_and_the_canaries(site: Site) -> None:
     for name, disk in (("w001", "hdd"), ("w002", "hdd"), ("w004", "ssd")):
         site.simulation.command("node", "label", name, f"disk={disk}")
-        site.simulation.loop.run_for(30.0)
+        site.wait(30.0)
     state = site.end("restart", "kubelet", "-l", "disk", "--canary", "disk in (ssd,nvme)", *AT_ONCE)
     assert state.status == "succeeded"
     assert worker_batches(site, "restart") == [("w004",), ("w001",), ("w002",)]
@@ -60,7 +60,7 @@ def test_selectors_choose_the_hosts_and_the_canaries(site: Site) -> None:
 @pytest.mark.parametrize("command", [("restart", "kubelet"), ("node", "reboot")])
 def test_the_plan_warns_if_the_selector_leaves_out_every_canary(site: Site, command: tuple[str, ...]) -> None:
     site.simulation.command("node", "label", "w001", "disk=hdd")
-    site.simulation.loop.run_for(30.0)
+    site.wait(30.0)
     with_canary = site.plan(*command, "-l", "disk=hdd", "--canary", "w001,w002")
     without_canary = site.plan(*command, "-l", "disk=hdd", "--canary", "w002")
     (warning,) = set(without_canary["warnings"]) - set(with_canary["warnings"])

@@ -2,10 +2,14 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.bench.rollouts import cluster, report
 from tests.bench.rollouts.cases import CASES
 from tests.bench.rollouts.history import History
 from tests.bench.rollouts.judge import judge
+
+pytestmark = pytest.mark.e2e
 
 
 def run_without_offence(name: str, directory: Path) -> History:

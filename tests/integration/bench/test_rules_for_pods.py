@@ -186,7 +186,7 @@ def test_a_host_whose_last_pod_arises_in_its_drain_is_postponed(
     assert site.pods(key, "w001")
     site.cluster.exit_container(site.pods(key, "w003")[0], restart_after_s=3600.0)
     if restarts_coordinator:
-        site.simulation.loop.run_for(40.0)
+        site.wait(40.0)
         site.simulation.crash_coordinator()
     site.until(lambda: site.events("DrainPostponed") or site.state.status != "running")
     if restarts_coordinator:
@@ -205,7 +205,7 @@ def test_a_host_that_cannot_be_uncordoned_is_not_postponed(site: Site) -> None:
     site.until(site.cordoned)
     site.cluster.exit_container(site.pods(key, "w003")[0], restart_after_s=3600.0)
     refuse(site, is_uncordon)
-    site.simulation.loop.run_for(3 * TIMEOUT_S)
+    site.wait(3 * TIMEOUT_S)
     assert (site.state.status, site.events("DrainPostponed")) == ("paused", [])
     assert "--ignore-workloads team-0/app1" in site.state.hint
 
@@ -245,7 +245,7 @@ def test_a_pod_that_returns_to_its_node_is_evicted_once(site: Site, on_timeout: 
     affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}
     pinned = {"affinity": affinity, "tolerations": [{"operator": "Exists"}]}
     site.change("deployments", key, {"spec": {"template": {"spec": pinned}}})
-    site.simulation.loop.run_for(120.0)
+    site.wait(120.0)
     assert site.end(*REBOOT, "w001", f"--on-drain-timeout={on_timeout}").status == "succeeded"
     assert site.cluster.evictions == 1
 
@@ -257,10 +257,10 @@ def test_a_helper_pod_may_finish(site: Site, is_newcomer: bool) -> None:
         put_bare_pod(site, "w001")
     site.simulation.command(*REBOOT, "w001")
     site.until(site.cordoned)
-    site.simulation.loop.run_for(5.0)
+    site.wait(5.0)
     if is_newcomer:
         put_bare_pod(site, "w001")
-    site.simulation.loop.run_for(3 * STOP_S)
+    site.wait(3 * STOP_S)
     helper = site.cluster.get("pods", "helper", "ci")
     assert (helper is not None, rebooted(site)) == (True, [])
     site.change("pods", ("ci", "helper"), {"status": {"phase": "Succeeded"}})
@@ -276,9 +276,9 @@ def test_a_helper_pod_has_only_until_the_timeout(site: Site, flags: tuple[str, .
     assert "which has no controller, to finish" in site.plan(*REBOOT, "w001")["warnings"][0]
     site.simulation.command(*REBOOT, "w001", *SHORT, *flags)
     site.until(site.cordoned)
-    site.simulation.loop.run_for(TIMEOUT_S - 5)
+    site.wait(TIMEOUT_S - 5)
     assert site.cluster.get("pods", "helper", "ci") is not None
-    site.simulation.loop.run_for(10.0)
+    site.wait(10.0)
     assert (site.cluster.get("pods", "helper", "ci") is None) == (status == "succeeded")
     assert site.end().status == status
 
@@ -398,6 +398,7 @@ def test_a_rollback_is_not_held_by_the_pods_that_the_upgrade_has_broken(site: Si
 def test_the_second_worker_changes_after_the_moved_pods_have_run(
     site: Site, flags: tuple[str, ...], uptime_s: int
 ) -> None:
+    site.max_step_s = 1.0
     key = site.deploy(1, on="w002")
     site.cordon(["w003"], True)
     site.simulation.command(*REBOOT, "w001", "w002", *flags)
@@ -431,6 +432,8 @@ def test_restarts_during_a_boot_are_no_evidence(site: Site) -> None:
 
 
 def test_pods_that_crashed_before_the_start_do_not_stretch_a_rollout(site: Site) -> None:
+    site.max_step_s = 1.0
+
     def duration_s() -> float:
         began = site.simulation.loop.now
         assert site.end("restart", "kubelet", "--host=cp1", "--host=cp2", "--host=cp3").status == "succeeded"
@@ -440,17 +443,18 @@ def test_pods_that_crashed_before_the_start_do_not_stretch_a_rollout(site: Site)
     site.cluster.crashes = lambda pod: key_of(pod)[0] == "team-0"
     for _ in range(4):
         site.deploy(1, on="w003")
-        site.simulation.loop.run_for(7.0)
+        site.wait(7.0)
     assert duration_s() < undisturbed_s + 5
 
 
 def test_scaling_neither_resets_a_soak_nor_stops_it(site: Site) -> None:
+    site.max_step_s = 1.0
     key = site.deploy(4, on="w003")
     site.simulation.command(*REBOOT, "w001", "w002", "--canary=w001", "--soak=10m")
     site.until(lambda: site.is_at("gate", "w002"))
     began = site.simulation.loop.now
     for replicas in (2, 4):
-        site.simulation.loop.run_for(120.0)
+        site.wait(120.0)
         site.change("deployments", key, {"spec": {"replicas": replicas}})
     site.until(lambda: not site.is_at("gate", "w002"))
     assert site.simulation.loop.now - began < 620
@@ -468,7 +472,7 @@ def deploy_daemon_set(site: Site) -> Key:
     spec = {"selector": {"matchLabels": labels}, "template": template, "updateStrategy": {"type": "RollingUpdate"}}
     site.cluster.put("daemonsets", {"apiVersion": "apps/v1", "kind": "DaemonSet", "metadata": metadata, "spec": spec})
     site.cluster.reconcile()
-    site.simulation.loop.run_for(60.0)
+    site.wait(60.0)
     return ("team-0", "logs")
 
 
@@ -489,7 +493,7 @@ def test_a_daemon_set_whose_update_was_stuck_before_stops_a_reboot_after_one_wor
         (starting,) = [pod for pod in updated_pods() if pod["status"]["phase"] == "Pending"]
         stuck_on = starting["spec"]["nodeName"]
         site.crash_pods(key, stuck_on)
-        site.simulation.loop.run_for(600.0)
+        site.wait(600.0)
 
         workers = [f"w{number:03}" for number in range(1, 11)]
         workers.sort(key=lambda name: name == stuck_on)
@@ -512,7 +516,7 @@ def test_replicas_whose_update_was_stuck_before_stop_a_reboot(site: Site, resour
             key_of(starting),
             {"spec": {"containers": [{**starting["spec"]["containers"][0], "command": [TYPO]}]}},
         )
-    site.simulation.loop.run_for(600.0)
+    site.wait(600.0)
     known = {pod["metadata"]["uid"] for pod in site.pods(key)}
     site.simulation.command(*REBOOT, *WORKERS, *SHORT)
     while site.state.status == "running":  # no replacement becomes ready
@@ -520,7 +524,7 @@ def test_replicas_whose_update_was_stuck_before_stop_a_reboot(site: Site, resour
             if pod["metadata"]["uid"] not in known:
                 container = {**pod["spec"]["containers"][0], "command": [TYPO]}
                 site.change("pods", key_of(pod), {"spec": {"containers": [container]}})
-        site.simulation.loop.run_for(5.0)
+        site.wait(5.0)
     assert (site.state.status, len(rebooted(site))) == ("paused", 1)
 
 
@@ -529,7 +533,7 @@ def test_an_update_that_progresses_or_begins_stops_no_reboot(site: Site, head_st
     key = deploy_daemon_set(site)
     if head_start_s:
         update(site, "daemonsets", key, command)
-        site.simulation.loop.run_for(head_start_s)
+        site.wait(head_start_s)
     site.simulation.command(*REBOOT, *WORKERS, *SHORT)
     if not head_start_s:
         site.until(site.cordoned)
@@ -562,7 +566,7 @@ def test_a_daemon_pod_that_kept_running_has_as_long_on_the_last_worker_as_on_the
     site.deploy(1, on="w002")
     site.simulation.command(*UPGRADE, *SHORT)
     site.until(lambda: len(upgraded_workers(site)) == len(WORKERS))
-    site.simulation.loop.run_for(20.0)
+    site.wait(20.0)
     site.crash_pods(key, site.events("Cordoned")[-1][1])
     assert site.end().status == "paused"
 
@@ -581,6 +585,7 @@ def test_a_daemon_pod_that_kept_running_has_as_long_on_the_last_worker_as_on_the
 def test_the_end_waits_only_if_the_rollout_has_restarted_a_pod(
     site: Site, command: tuple[str, ...], restarts_pod: bool, wait_s: int
 ) -> None:
+    site.max_step_s = 1.0
     key = deploy_daemon_set(site)
     site.simulation.command(*command)
     if restarts_pod:
@@ -596,6 +601,7 @@ def test_the_end_waits_only_if_the_rollout_has_restarted_a_pod(
 
 
 def test_a_refused_cordon_pauses_at_the_timeout_without_an_event(site: Site) -> None:
+    site.max_step_s = 1.0
     site.deploy(2, on="w001")
     refuse(site, is_cordon)
     began = site.simulation.loop.now
@@ -604,7 +610,7 @@ def test_a_refused_cordon_pauses_at_the_timeout_without_an_event(site: Site) -> 
     assert (stopped.status, site.cluster.evictions) == ("paused", 0)
     assert "guard.example" in stopped.error
     assert "--on-drain-timeout=ignore" in stopped.hint
-    site.simulation.loop.run_for(30.0)
+    site.wait(30.0)
     assert site.events("Cordoned", "Uncordoned") == []
 
 
@@ -666,7 +672,7 @@ def test_a_drain_ends_at_its_timeout_if_the_pods_cannot_be_listed(site: Site, co
     site.simulation.command(*command, "--drain-timeout=90s")
     site.until(lambda: "w002" in site.cordoned())
     refuse(site, lambda method, target, body: "/pods" in target, 503)
-    site.simulation.loop.run_for(TIMEOUT_S + 20)
+    site.wait(TIMEOUT_S + 20)
     assert site.state.status in ("paused", "failed")
     assert "the API server" in site.state.error
 
@@ -696,7 +702,7 @@ def test_restarts_of_the_coordinator_neither_prolong_a_wait_forever_nor_end_in_c
     degraded(site, "w001", "w002")
     site.simulation.command(*REBOOT, "w001", "--drain-timeout=5m", "--on-drain-timeout=delete")
     for _ in range(10):
-        site.simulation.loop.run_for(period_s)
+        site.wait(period_s)
         site.simulation.crash_coordinator()
     assert (site.state.status, site.cluster.emptied) == ("paused", set())
 
@@ -708,7 +714,7 @@ def test_a_rollout_with_consent_ends_despite_restarts_of_the_coordinator(site: S
     site.simulation.command(*REBOOT, *WORKERS)
     for _ in range(30):
         if site.state.status == "running":
-            site.simulation.loop.run_for(period_s)
+            site.wait(period_s)
             site.simulation.crash_coordinator()
     assert (site.state.status, site.state.error) == ("succeeded", "")
     assert (site.cluster.emptied, site.cluster.budget_violations, site.cordoned()) == ({local}, 0, [])
@@ -724,7 +730,7 @@ def put_pods_of(site: Site, owner: Object, *nodes: str) -> None:
         site.cluster.remove("pods", "helper", "ci")
         reference = {**owner, "uid": "owner", "controller": True}
         site.cluster.put("pods", merged(pod, {"metadata": {"name": node, "uid": node, "ownerReferences": [reference]}}))
-    site.simulation.loop.run_for(30.0)
+    site.wait(30.0)
 
 
 def test_an_owner_without_a_spec_does_not_fail_a_rollout(site: Site) -> None:

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.cluster_file import HEAD
 
+pytestmark = pytest.mark.e2e
+
 KIB = 1 << 10
 MIB = 1 << 20
 OBJECT = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n"

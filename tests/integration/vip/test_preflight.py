@@ -1,29 +1,18 @@
 """Test the agent's preflight check of a virtual IP that the host does not hold yet, on a real network."""
 
-import json
-import sys
-from typing import Any
+import asyncio
+import tempfile
+from pathlib import Path
 
 import pytest
-from kubefort.model.document import encode
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.network.bgp import AddressMode
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, Cluster, Role, VirtualIP
-
-from tests.support.netns.hosts import VIP, VIP6, Host, Lab
-
-CHECK = """
-import asyncio, json, sys
-from kubefort.model.settings.cluster import VirtualIP
-from kubefort.model.document import decode
-from kubefort.model.hosts.spec import NodeSpec
-from kubefort_agent.system import Host
+from kubefort_agent import system
 from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, virtual_ip
 
-spec, changes = decode(sys.argv[1], NodeSpec, "spec"), [decode(each, VirtualIP, "vip") for each in sys.argv[2:]]
-found = asyncio.run(next_virtual_ip(Host(), spec, *changes) if changes else virtual_ip(Host(), spec))
-print(json.dumps([[check.name, check.message] for check in found]))
-"""
+from tests.support.netns.hosts import VIP, VIP6, Host, Lab
+from tests.support.netns.switch import inside
 
 
 def check(
@@ -41,9 +30,10 @@ def check(
 
     cluster = Cluster("v1.36.2", vip=VirtualIP(address, mode=mode))
     spec = NodeSpec(1, cluster, node(host), "enrolled", peers=(node(member),) if member else ())
-    documents = (encode(each).decode() for each in (spec, to) if each)
-    output: Any = json.loads(host.inside(sys.executable, "-c", CHECK, *documents))
-    return dict(output)
+    agent = system.Host(Path(tempfile.mkdtemp(dir=host.directory)))
+    agent.path("/proc").symlink_to("/proc/thread-self")  # /proc/net would show the namespace of the main thread
+    checking = next_virtual_ip(agent, spec, to) if to else virtual_ip(agent, spec)
+    return {found.name: found.message for found in inside(host.namespace, lambda: asyncio.run(checking))}
 
 
 @pytest.mark.parametrize(("address", "interval_ms"), [(VIP, 100), (VIP, 1000), (VIP6, 1000)])

@@ -8,6 +8,7 @@ import re
 import shutil
 import ssl
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -89,11 +90,20 @@ def _base64url(data: bytes) -> bytes:
     return base64.urlsafe_b64encode(data).rstrip(b"=")
 
 
+class _Listener(http.server.ThreadingHTTPServer):
+    request_queue_size = 128
+
+    def handle_error(self, request: Any, client_address: Any) -> None:
+        """Print an error, unless the client has only gone away, as a health check does."""
+        if not isinstance(sys.exception(), OSError):
+            super().handle_error(request, client_address)
+
+
 @contextlib.contextmanager
 def serving(
-    handle: Callable[[Request], Reply], tls: KeyPair | None = None, address: str = "127.0.0.1"
+    handle: Callable[[Request], Reply], tls: KeyPair | None = None, address: str = "127.0.0.1", port: int = 0
 ) -> Iterator[Server]:
-    """Run an HTTP server, or with `tls` an HTTPS server, on a free port until the block ends."""
+    """Run an HTTP server, or with `tls` an HTTPS server, until the block ends. Port 0 is a free one."""
     server = Server(handle)
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -113,11 +123,12 @@ def serving(
         def log_message(self, *_: object) -> None:
             pass
 
-    with http.server.ThreadingHTTPServer((address, 0), Handler) as listener:
+    with _Listener((address, port), Handler) as listener:
         if tls:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
             context.load_cert_chain(tls.certificate, tls.key)
-            listener.socket = context.wrap_socket(listener.socket, server_side=True)
+            # The handshake is left to the connection's own thread, so that a slow client does not block the others.
+            listener.socket = context.wrap_socket(listener.socket, server_side=True, do_handshake_on_connect=False)
         server.url = f"{'https' if tls else 'http'}://{address}:{listener.server_port}"
         thread = threading.Thread(target=listener.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()

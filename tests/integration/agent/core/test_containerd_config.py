@@ -25,7 +25,7 @@ from kubefort_agent.system.runtimes.containerd_config import CERTS, CONFIG, CRI,
 
 from tests.lab import archive
 from tests.support.agent.binaries import FakeBinaries
-from tests.support.agent.containerd import SUITES, RealContainerd
+from tests.support.agent.containerd import RealContainerd
 from tests.support.agent.specs import make_cluster, make_spec
 from tests.support.servers.images import TAG, push
 from tests.support.servers.registry import KeyPair, docker_registry, token_registry
@@ -47,7 +47,7 @@ snapshotter = "native"
 """A configuration that unpacks images on any file system."""
 
 
-@pytest.fixture(params=[pytest.param(each, marks=pytest.mark.slow if each == "1.6" else ()) for each in SUITES])
+@pytest.fixture(params=[pytest.param("1.6", marks=pytest.mark.slow), pytest.param("1.7", marks=pytest.mark.e2e), "2.1"])
 def containerd(request: pytest.FixtureRequest, tmp_path: Path, binaries: FakeBinaries) -> RealContainerd:
     return RealContainerd(Host(tmp_path / "root"), binaries.directory, request.param)
 

@@ -15,7 +15,7 @@ from tests.lab import debian
 from tests.support.servers.ca import CertificateAuthority
 from tests.support.servers.processes import Process, etcd_argv, eventually, free_ports
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
 
 SUITES = {"3.4": "bookworm", "3.5": "trixie"}
 VALUE = b"value" * 20

@@ -80,6 +80,7 @@ async def test_flag_that_is_known_to_be_removed_needs_no_binary(tmp_path: Path, 
     assert f"--pod-infra-container-image in {DEFAULTS}" in check.message
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("words", "rejected"),
     [
@@ -111,6 +112,7 @@ async def test_flags_are_tried_without_a_start(host: Host, tmp_path: Path, words
     assert [each for each in calls if re.search(r'"/own|"/var/lib|"/etc/kubernetes|"/run|connect\(|bind\(', each)] == []
 
 
+@pytest.mark.e2e
 async def test_value_that_only_a_start_would_reject_is_reported_as_not_checked(host: Host) -> None:
     place(host, DEFAULTS, "KUBELET_EXTRA_ARGS=--node-labels=zone=a --cpu-manager-policy=secret\n")
     ((check,), (failure, (event,))) = await checks(host), await upgrade(host)
@@ -118,6 +120,7 @@ async def test_value_that_only_a_start_would_reject_is_reported_as_not_checked(h
     assert [re.findall(r"--[\w-]+|secret", each) for each in (check.message, event)] == [["--cpu-manager-policy"]] * 2
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     ("settings", "file"),
     [
@@ -132,6 +135,7 @@ async def test_flags_of_a_drop_in(host: Host, settings: str, file: str) -> None:
     assert f"--gone in {file}" in (await upgrade(host))[0]
 
 
+@pytest.mark.e2e
 @pytest.mark.parametrize(
     "settings", ["ExecStart=\nExecStart=/usr/bin/wrapper --gone", "Environment=KUBELET_EXTRA_ARGS=--config-dir=/own"]
 )

@@ -39,6 +39,8 @@ from tests.support.agent.specs import make_spec
 from tests.support.servers import mirror
 from tests.support.servers.registry import docker_registry
 
+pytestmark = pytest.mark.e2e
+
 APP, SIBLING, PAUSE = "docker.io/library/app:1", "docker.io/library/sibling:1", "example.org/pause:1"
 HOSTILE = "example.org/hostile:1"
 BINARY = b"#!/bin/sh\n" + bytes(range(256)) * 256
