@@ -1,7 +1,7 @@
 """The simulator's etcd and Kubernetes, for a coordinator that runs on the real clock."""
 
 import contextlib
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Iterator
 from typing import Any
 from unittest.mock import patch
 
@@ -17,10 +17,11 @@ from tests.explore.etcd import Member, Raft
 from tests.explore.kubernetes import Api, Kubelet
 
 ETCD_VERSION = "3.6.13"
+_LOOPBACK = ("https://127.", "https://localhost:")
 
 
 class ControlPlane:
-    """A cluster that is as healthy as the coordinator's records say. No request leaves the process.
+    """A cluster that is as healthy as the coordinator's records say.
 
     Each host that has joined has a Ready node with the version of its record, and its etcd member if it has one.
     """
@@ -35,8 +36,18 @@ class ControlPlane:
 
     @contextlib.contextmanager
     def answering(self) -> Iterator[None]:
-        """Answer this process's requests to API servers."""
-        with patch.multiple(http, request=self._request, lines=self._watch):
+        """Answer this process's requests to API servers, except those to a real one that a test runs on loopback."""
+        real_request, real_lines = http.request, http.lines
+
+        def request(tls: Any, server: str, *arguments: Any, **options: Any) -> Awaitable[http.Response]:
+            send = real_request if server.startswith(_LOOPBACK) else self._request
+            return send(tls, server, *arguments, **options)
+
+        def lines(tls: Any, server: str, *arguments: Any) -> AsyncGenerator[bytes]:
+            watch = real_lines if server.startswith(_LOOPBACK) else self._watch
+            return watch(tls, server, *arguments)
+
+        with patch.multiple(http, request=request, lines=lines):
             yield
 
     def follow(self, coordinator: Coordinator) -> None:

@@ -19,7 +19,7 @@ from kubefort_coordinator.core.state.records.documents import OperatorRecord
 
 from tests.lab.artifacts import CURRENT
 from tests.support.coordinator.loopback import Loopback, hold_port
-from tests.support.coordinator.records import store_cluster
+from tests.support.fleet.cluster import populate
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually
 
@@ -77,7 +77,7 @@ class BoundCluster:
 
 @pytest.fixture
 async def cluster(loopback: Loopback, tmp_path: Path) -> AsyncIterator[BoundCluster]:
-    store_cluster(loopback)
+    populate(loopback.coordinator, tmp_path / "bundles", 1)
     ca = loopback.coordinator.credentials.ca("kubernetes").certificate
     async with api_server(tmp_path, CURRENT, client_ca=ca) as server:
         bound = BoundCluster(loopback, server)

@@ -30,7 +30,7 @@ from kubefort_agent.system.facts import HostFacts
 from tests.lab.artifacts import CURRENT, OLDEST, PACKAGED, fetch_binaries, minor
 from tests.support.coordinator.audit_log import audit, entries
 from tests.support.coordinator.loopback import hold_port
-from tests.support.coordinator.records import store_cluster
+from tests.support.fleet.cluster import populate
 from tests.support.parity import sample
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.paths import REPOSITORY
@@ -93,7 +93,7 @@ class Shell:
 
 
 async def test_certificate_has_the_rights_of_its_groups_until_it_expires(loopback, tmp_path):
-    store_cluster(loopback)
+    populate(loopback.coordinator, tmp_path / "bundles", 1)
     async with api_server(
         tmp_path, CURRENT, client_ca=loopback.coordinator.credentials.ca("kubernetes").certificate
     ) as api:
