@@ -26,12 +26,20 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
     loopback = Loopback(tmp_path)
     coordinator = with_features(Coordinator(tmp_path / "state"))
     identities = cluster.populate(coordinator, tmp_path / "bundles", 5)
+    for name in cluster.names(cluster.PLANES):  # this process would send real requests to their etcd and API servers
+        coordinator.records.delete_host(name)
     token = coordinator.tokens.create("worker", uses=100)
     bound = coordinator.tokens.create("worker", host="honest")  # needs no API server
     artifact = await asyncio.to_thread(_large_artifact, coordinator)
     coordinator.close()
     ports = (f"--enrolment-port={loopback.enrolment_port}", f"--fleet-port={loopback.fleet_port}", "--metrics-port=0")
-    command = ("-m", "kubefort_coordinator.main", f"--state-dir={tmp_path / 'state'}", "run", "--listen=127.0.0.1")
+    command = (
+        "-m",
+        "tests.support.coordinator.offline",
+        f"--state-dir={tmp_path / 'state'}",
+        "run",
+        "--listen=127.0.0.1",
+    )
     with (tmp_path / "log").open("wb") as log:
         server = await asyncio.create_subprocess_exec(sys.executable, *command, *ports, stderr=log)
 
