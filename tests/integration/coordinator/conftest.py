@@ -1,4 +1,4 @@
-"""Provide a coordinator that listens on loopback, with or without a bundle, and a real agent connected to it."""
+"""Provide a coordinator that listens on loopback, and a real agent connected to it."""
 
 import dataclasses
 from collections.abc import AsyncIterator
@@ -12,34 +12,14 @@ from kubefort_coordinator.core.engine.phase import Outcome, Phase, Wait
 
 from tests.support.coordinator.agent import NOTHING, Checks, install, no_checks, started
 from tests.support.coordinator.loopback import Loopback
-from tests.support.coordinator.running import Running, serving
-from tests.support.coordinator.world import POLL_S, World
 
-
-@pytest.fixture
-def directory(tmp_path: Path) -> Path:
-    return tmp_path
+POLL_S = 0.05
 
 
 @pytest.fixture
 async def loopback(tmp_path: Path) -> AsyncIterator[Loopback]:
     """Yield a coordinator without a cluster, with real TLS and real time."""
     async with Loopback(tmp_path) as served:
-        yield served
-
-
-@pytest.fixture
-async def world(directory: Path) -> AsyncIterator[World]:
-    """Yield a coordinator without a cluster."""
-    result = World(directory)
-    await result.start()
-    yield result
-    await result.close()
-
-
-@pytest.fixture
-async def running(directory: Path) -> AsyncIterator[Running]:
-    async with serving(directory) as served:
         yield served
 
 
@@ -57,7 +37,7 @@ def unknown_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def short_polls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run a waiting phase again soon, because simulated hosts and servers are ready at once. Timeouts do not change."""
+    """Run a waiting phase again soon in the tests that have real servers and real time. Timeouts do not change."""
     if {"simulate", "loopback"} & set(request.fixturenames):
         return
     once = Executor._run_once
@@ -72,14 +52,9 @@ def short_polls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.fixture
-def coordinator_of_agent(request: pytest.FixtureRequest) -> Loopback | World:
-    return request.getfixturevalue("world" if "world" in request.fixturenames else "loopback")
-
-
-@pytest.fixture
-async def agent(coordinator_of_agent: Loopback, tmp_path: Path, agent_checks: Checks) -> AsyncIterator[Path]:
+async def agent(loopback: Loopback, tmp_path: Path, agent_checks: Checks) -> AsyncIterator[Path]:
     """Run a real agent for cp-1 that is connected to `loopback`, and yield the root directory of its host."""
-    loopback, root = coordinator_of_agent, tmp_path / "root"
+    root = tmp_path / "root"
     await install(loopback, root, "cp-1", "control-plane")
     async with started(Agent(NOTHING, agent_checks, root)):
         await loopback.until(lambda: not_converged(loopback.coordinator, "cp-1") is None)

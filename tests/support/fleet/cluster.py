@@ -10,6 +10,7 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
+from kubefort_coordinator.features.backups import etcd_data
 
 from tests.explore.bundles import bundle
 from tests.explore.objects import deployment
@@ -31,6 +32,15 @@ class FleetControlPlane(ControlPlane):
         super().__init__()
         self.api.add(deployment("coredns", namespace="kube-system"))
         self.api.add({**deployment("kube-proxy", namespace="kube-system"), "kind": "DaemonSet"})
+
+    def follow(self, coordinator: Coordinator) -> None:
+        """Also put back the marker of etcd's data, which a restart of this process has lost."""
+        super().follow(coordinator)
+        record, data = coordinator.records.cluster(), self.etcd.data
+        if record is not None and record.revision_time:
+            marker = etcd_data.utc(record.revision_time).encode(), record.revision
+            data.keys[f"{etcd_data.PREFIX}{record.data_id}".encode()] = marker
+            data.revision = max(data.revision, record.revision)
 
     def run_controllers(self) -> None:
         for resource, counts in _READY.items():
