@@ -1,4 +1,4 @@
-"""The fixtures that give a test a simulated cluster."""
+"""The fixtures that give a test a simulated cluster, and keep it away from real hosts."""
 
 import contextlib
 from collections.abc import Callable, Iterator
@@ -8,6 +8,13 @@ import pytest
 
 from tests.explore import templates
 from tests.explore.cluster import SimulatedCluster
+from tests.support.offline import only_this_machine
+
+
+@pytest.fixture(scope="session", autouse=True)
+def offline() -> Iterator[None]:
+    with only_this_machine():
+        yield
 
 
 @pytest.fixture

@@ -1,3 +1,3 @@
-from tests.explore.fixtures import cluster, simulate
+from tests.explore.fixtures import cluster, offline, simulate
 
-__all__ = ["cluster", "simulate"]
+__all__ = ["cluster", "offline", "simulate"]

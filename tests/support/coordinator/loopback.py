@@ -36,7 +36,7 @@ from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
 
 from tests.support.coordinator.control_plane import ControlPlane
-from tests.support.coordinator.offline import only_loopback
+from tests.support.offline import only_this_machine
 
 LONG = 120.0
 """Seconds after which a test gives up waiting."""
@@ -131,7 +131,7 @@ class Loopback:
         async with contextlib.AsyncExitStack() as cleanup:
             cleanup.callback(self.release_ports)
             cleanup.enter_context(self.control_plane.answering())
-            cleanup.enter_context(only_loopback())
+            cleanup.enter_context(only_this_machine())
             await self.start()
             cleanup.push_async_callback(self.stop)
             self._cleanup = cleanup.pop_all()

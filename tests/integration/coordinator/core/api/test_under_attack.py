@@ -35,7 +35,7 @@ async def test_coordinator_serves_others_in_bounded_memory_and_logs_little(tmp_p
     ports = (f"--enrolment-port={loopback.enrolment_port}", f"--fleet-port={loopback.fleet_port}", "--metrics-port=0")
     command = (
         "-m",
-        "tests.support.coordinator.offline",
+        "tests.support.offline",
         f"--state-dir={tmp_path / 'state'}",
         "run",
         "--listen=127.0.0.1",
