@@ -21,24 +21,20 @@ from kfctl.api import credentials
 from kfctl.bundle.kubeadm_source import CONSTANTS
 from kfctl.cli.contexts import ON_THIS_HOST, WHERE_TO_RUN
 from kubefort.model import document
-from kubefort.model.operations.operation import Plan
-from kubefort.model.releases.bundle import MANIFEST, Manifest
-from kubefort.model.settings.cluster import Cluster
 
 from pages import EXAMPLES, blocks
 from tests.lab import proxy
 from tests.lab.shell import run
-from tests.support.kfctl import download_site, laptop
+from tests.support.kfctl import calls, download_site, gateway, laptop
+from tests.support.kfctl.bundles import run_added_bundles
 from tests.support.kfctl.cli import COMMANDS
 from tests.support.kfctl.download_site import Site
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
-from tests.support.kfctl.overviews import FINE
 from tests.support.kfctl.wheel import build_wheel, install_wheel
 from tests.support.paths import REPOSITORY
 
 UNPRIVILEGED_ID = 65534
 REQUIRED_ARGUMENTS = {"join": "10.0.0.1 --token t --ca-cert-hash h"}
-LONG_RUNNING = r"dashboard|events -f|--follow|--watch|shutdown .*--yes|address reconnect"
+LONG_RUNNING = r"dashboard|events -f|--follow|--watch|shutdown(?!.*--dry-run)|address reconnect"
 """The examples that wait for Ctrl-C, for hosts to power off, or for an address outside this machine."""
 KUBEADM_CONSTANTS = b"""
     CoreDNSVersion = "v1.13.1"
@@ -110,16 +106,15 @@ def installation() -> Iterator[Path]:
 
 
 @pytest.fixture
-def fake() -> FakeCoordinator:
-    states = [operation("succeeded")]
-    return FakeCoordinator(overview=FINE, states=states, plan=Plan(tuple(states)))
+def cluster(simulate):
+    return simulate(1, 2, releases={"v1.35.6": "3.6.13"})
 
 
 @pytest.fixture(params=["linux", "darwin"])
-def user(request: pytest.FixtureRequest, installation: Path, fake: FakeCoordinator) -> Iterator[Laptop]:
+def user(request: pytest.FixtureRequest, installation: Path, cluster) -> Iterator[Laptop]:
     home = Path(tempfile.mkdtemp(dir=installation))
-    with Running(fake) as coordinator:
-        credentials.save(home / "kfctl.json", coordinator.operator())
+    with gateway.serving(cluster) as operator:
+        credentials.save(home / "kfctl.json", operator)
         for path in (home, home / "kfctl.json"):
             os.chown(path, UNPRIVILEGED_ID, UNPRIVILEGED_ID)
         yield Laptop(installation, home, request.param)
@@ -162,14 +157,15 @@ def test_every_command_has_help(user: Laptop) -> None:
     user.succeed(*(f"{name} --help" for name in COMMANDS))
 
 
-def test_commands_for_the_local_host_say_where_to_run_them(user: Laptop, fake: FakeCoordinator) -> None:
+def test_commands_for_the_local_host_say_where_to_run_them(user: Laptop, cluster) -> None:
     assert WHERE_TO_RUN.keys() >= ON_THIS_HOST
+    requests = calls.record(cluster)
     lines = [f"{command} {REQUIRED_ARGUMENTS.get(command, '')}" for command in WHERE_TO_RUN]
     for place, outcome in zip(WHERE_TO_RUN.values(), user.kfctl(lines).values(), strict=True):
         assert outcome.code == 1
         assert outcome.output.startswith("error: "), "it has asked or printed something first"
         assert place in outcome.output
-    assert fake.asked == []
+    assert requests == []
     assert [path.name for path in user.home.iterdir()] == ["kfctl.json"]
 
 
@@ -185,14 +181,19 @@ def examples() -> list[str]:
     return lines
 
 
-def test_no_example_crashes_or_asks_for_root(user: Laptop) -> None:
+def test_no_example_crashes_or_asks_for_root(user: Laptop, cluster) -> None:
     """Many examples fail, because they name files or hosts that do not exist here."""
+    calls.run_a_label_instead(cluster)
+    cluster.host("cp1").edit_status = lambda _, status: msgspec.structs.replace(status, etcd_free_mib=100_000)
+    cluster.wait(15)  # `etcd defrag --quota` waits until it knows the free space
+    calls.refuse(cluster, "PauseHost", "cp1 must stay unpaused, because every operation here labels it")
     outcomes = user.kfctl(examples())
     assert {line: outcome.output for line, outcome in outcomes.items() if "must run as root" in outcome.output} == {}
     assert sum(outcome.code == 0 for outcome in outcomes.values()) > len(outcomes) / 2
 
 
-def test_commands_that_read_and_write_local_files(user: Laptop) -> None:
+def test_commands_that_read_and_write_local_files(user: Laptop, cluster) -> None:
+    calls.run_a_label_instead(cluster)
     (user.home / "cluster.yaml").write_text("apiVersion: kubefort.dev/v1\nkind: Cluster\n")
     (user.home / "cluster.yaml").chmod(0o644)
     user.succeed(
@@ -218,20 +219,18 @@ def test_without_a_coordinator_nothing_else_is_reported(user: Laptop) -> None:
     assert status.code == 4
 
 
-def test_an_upgrade_downloads_for_the_hosts_and_uploads(user: Laptop, fake: FakeCoordinator, site: Site) -> None:
-    fake.overview = msgspec.structs.replace(FINE, cluster=Cluster("v1.35.6"))
-    fake.versions = ["v1.35.6"]
+def test_an_upgrade_downloads_for_the_hosts_and_uploads(user: Laptop, cluster, site: Site) -> None:
+    run_added_bundles(cluster)
+    requests = calls.record(cluster, "AddBundle")
     user.succeed(f"upgrade apply v1.36.2 {source_flags(site)}")
-    content = b"".join(upload.data for upload in fake.requests("UploadFile") if upload.name == MANIFEST)
-    manifest = document.decode(content, Manifest, MANIFEST)
+    manifest = cluster.coordinator.bundles.get("v1.36.2")
     assert manifest.architecture == "amd64"  # the Mac is arm64
     assert manifest.etcd_version == "3.6.18"
-    uploaded = {upload.name for upload in fake.requests("UploadFile")}
-    assert uploaded >= {artifact.file for artifact in manifest.artifacts}
-    (added,) = fake.requests("AddBundle")
-    assert added.directory.startswith("/uploads/")
+    assert cluster.coordinator.bundles.damage("v1.36.2") is None
+    (added,) = requests
+    assert added.directory.startswith(str(cluster.coordinator.directory))
     assert added.keep_addons
-    assert fake.requests("StartOperation")[-1].kind == "upgrade"
+    assert {host.running["kubelet"].release for host in cluster.hosts} == {"v1.36.2"}
     assert list((user.home / ".cache/kubefort").rglob("v*")) == []
 
 

@@ -1,4 +1,4 @@
-"""A fake coordinator with a fleet of any size, and a headless Chromium, for the tests of `kfctl dashboard`."""
+"""The documents of a fleet of any size, and a headless Chromium, for the tests of `kfctl dashboard`."""
 
 import contextlib
 import shutil
@@ -8,19 +8,16 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kubefort.diagnosis import host_rows
-from kubefort.model import document
-from kubefort.model.hosts.status import CertificateState, Condition, Facts, NodeStatus
+from kubefort.model.hosts.status import CertificateState, Condition, Event, Facts, NodeStatus
 from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.operations.phases import summarized
-from kubefort.model.reports import fleet
 from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
+from kubefort.model.reports.fleet import HostQuery
+from kubefort.model.reports.health import ClusterHealth
 from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddressOverview, SnapshotOverview
 from kubefort.model.settings.cluster import Cluster, RunMode, VirtualIP
-from kubefort.v1 import control_pb2
 from msgspec.structs import replace
 from playwright.async_api import Browser, Page, async_playwright
-
-from tests.support.kfctl.fake_coordinator import FakeCoordinator
 
 NOW = time.time()
 PLANES = ("cp1", "cp2", "cp3")
@@ -57,23 +54,7 @@ def upgrade(names: list[str], slow: str = "") -> OperationState:
     return OperationState("upgrade-2", "upgrade", "Upgrade to v1.34.3", "succeeded", tuple(phases), created, clock)
 
 
-@dataclass
-class FakeFleet(FakeCoordinator):
-    """Applies host queries and summarizes operations, as the coordinator does."""
-
-    async def GetOverview(self, request: Any, context: Any) -> control_pb2.GetOverviewResponse:
-        await self._note("GetOverview", request, context)
-        health, operations = self.health if request.check_health else None, map(summarized, self.overview.operations)
-        overview = replace(self.overview, health=health, operations=tuple(operations))
-        query = document.decode(request.query, fleet.HostQuery, "the query")
-        return control_pb2.GetOverviewResponse(overview=document.encode(host_rows.queried(overview, query)))
-
-    def change(self, name: str, /, **changes: Any) -> None:
-        hosts = (replace(each, **changes) if each.name == name else each for each in self.overview.hosts)
-        self.overview = replace(self.overview, hosts=tuple(hosts))
-
-
-def healthy_fleet(size: int) -> FakeFleet:
+def healthy_fleet(size: int) -> Fleet:
     """Return cp1 to cp3 and the workers w4, w5, ..., after an upgrade in which the last host but one was slow."""
     names = [*PLANES, *(f"w{number}" for number in range(4, size + 1))]
     operation = upgrade(names, slow=names[-2])
@@ -89,7 +70,7 @@ def healthy_fleet(size: int) -> FakeFleet:
         service_addresses=(ServiceAddressOverview("10.0.0.200", "default/web", ("w4",), ("w4", "cp2")),),
     )
     members = (EtcdMember(name, name, True, name == "cp2", version="3.5.16", db_size=5 << 20) for name in PLANES)
-    return FakeFleet(overview=overview, states=[operation], etcd=EtcdStatus(tuple(members)))
+    return Fleet(overview, EtcdStatus(tuple(members)))
 
 
 @contextlib.asynccontextmanager
@@ -135,3 +116,46 @@ class Tab:
         await rows.first.wait_for()
         found: list[list[str]] = await rows.evaluate_all("rows => rows.map(r => [...r.cells].map(c => c.textContent))")
         return found
+
+
+@dataclass
+class Fleet:
+    """The documents that the dashboard shows, in place of its client. The simulator has no fleet of this size.
+
+    Attributes:
+        whole: The overview with all hosts and all phases.
+    """
+
+    address = "10.0.0.1:7444"
+
+    whole: Overview
+    members: EtcdStatus
+    health: ClusterHealth = field(default_factory=ClusterHealth)
+    history: tuple[Event, ...] = ()
+
+    def change(self, name: str, /, **changes: Any) -> None:
+        hosts = (replace(host, **changes) if host.name == name else host for host in self.whole.hosts)
+        self.whole = replace(self.whole, hosts=tuple(hosts))
+
+    def connect(self, *_: object, **__: object) -> contextlib.nullcontext[Fleet]:
+        """Stand in for `kfctl.dashboard.source.connect`."""
+        return contextlib.nullcontext(self)
+
+    async def overview(self, query: HostQuery, health: ClusterHealth | None = None) -> Overview:
+        operations = tuple(map(summarized, self.whole.operations))
+        return host_rows.with_states(
+            host_rows.queried(replace(self.whole, health=health, operations=operations), query)
+        )
+
+    async def checked_overview(self, query: HostQuery) -> Overview:
+        return await self.overview(query, self.health)
+
+    async def operation(self, id: str) -> OperationState:
+        return next(state for state in self.whole.operations if state.id == id)
+
+    async def etcd_status(self) -> EtcdStatus:
+        return self.members
+
+    async def events(self, host: str, *, follow: bool) -> AsyncIterator[Event]:
+        for event in self.history:
+            yield event

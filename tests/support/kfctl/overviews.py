@@ -1,11 +1,25 @@
-"""Build the cluster overviews that the fake coordinator returns."""
+"""Build overviews and operations, for the functions that print or diagnose them."""
+
+from typing import Any
 
 import msgspec
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
+from kubefort.model.operations.operation import OperationState, OperationStatus, PhaseState
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster, Role, VirtualIP
 
-from tests.support.kfctl.fake_coordinator import operation
+
+def operation(
+    status: OperationStatus = "running", id: str = "op-1", kind: str = "join", **changes: Any
+) -> OperationState:
+    """Return an operation with two phases."""
+    phases = (
+        PhaseState("check", "Check w1", "done", started=1.0, ended=3.0),
+        PhaseState("prepare", "Prepare w1", "running", started=3.0, waiting_for="w1 to import images"),
+    )
+    values: dict[str, Any] = {"title": "Join w1", "phases": phases, "created": 1.0, "requested_by": "host/w1"} | changes
+    return OperationState(id=id, kind=kind, status=status, **values)
+
 
 STATUS = NodeStatus(3, True, Facts("cp1", "m", "10.0.0.1"), (Condition("etcd", True),), version="9.9.9")
 HOST = HostOverview("cp1", "control-plane", "10.0.0.1", "node", 3, True, 998.0, STATUS)

@@ -1,9 +1,7 @@
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kfctl.api import credentials
 from kfctl.bundle import patches
 from kfctl.local import staging
 from kfctl.main import cli
@@ -12,7 +10,6 @@ from kubefort.firewall import firewalls
 from kubefort.firewall.rules import RuleSet
 
 from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
 
 
 @pytest.fixture(autouse=True)
@@ -42,29 +39,16 @@ def no_internet(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def readable_files(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the fake coordinator read pytest's directory. The real one could only if the tests ran as root."""
+    """Let the coordinator read pytest's directory, as it could only if the tests ran as root."""
     monkeypatch.setattr(staging, "is_hidden", lambda _: False)
 
 
 @pytest.fixture
-def fake() -> FakeCoordinator:
-    return FakeCoordinator()
-
-
-@pytest.fixture
-def coordinator(fake: FakeCoordinator) -> Iterator[Running]:
-    with Running(fake) as running:
-        yield running
-
-
-@pytest.fixture
-def kfctl(coordinator: Running, tmp_path: Path) -> Kfctl:
-    """Run kfctl with operator credentials for the fake coordinator."""
-    config = tmp_path / "kfctl.json"
-    credentials.save(config, coordinator.operator())
+def kfctl(tmp_path: Path) -> Kfctl:
+    """Run kfctl without credentials, so that a command exits with 4 if it tries to call a coordinator."""
 
     def run(*arguments: str, input: str | None = None) -> Result:
-        return CliRunner().invoke(cli, ["--kfctl-config", str(config), *arguments], input=input)
+        return CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "kfctl.json"), *arguments], input=input)
 
     return run
 

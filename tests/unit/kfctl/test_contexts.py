@@ -1,31 +1,31 @@
 """kfctl chooses one of several clusters by name, says which one it changes, and keeps this host's state out of it."""
 
+import asyncio
 import json
 import os
 import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import kubefort
 import pytest
 from click.testing import CliRunner, Result
-from kfctl.actions.access.operators import Grant
 from kfctl.actions.diagnostics import support_bundle
 from kfctl.actions.upgrades import bundles
 from kfctl.api import credentials
 from kfctl.cli import contexts
 from kfctl.local import coordinator_setup, probes, staging
 from kfctl.main import cli
-from kubefort.errors import InvalidInput, Refused, Unavailable
-from kubefort.model import document
+from kubefort.errors import InvalidInput, Refused
 from kubefort.model.reports import fixes
 from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.system import files, paths
 
+from tests.explore.objects import pod
+from tests.support.kfctl import calls
 from tests.support.kfctl.cli import COMMANDS
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
-from tests.support.kfctl.overviews import FINE
+from tests.support.kfctl.identities import of_another_cluster
 
+FAR = "192.0.2.99"
 HOST_PATHS = (
     "OPERATOR_CONFIG",
     "IDENTITY",
@@ -43,40 +43,36 @@ def kfctl(line: str, answer: str | None = None, **variables: str) -> Result:
 
 
 @pytest.fixture(autouse=True)
-def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Be root on a machine that is in no cluster, and return the directory of the contexts."""
+    # The simulated hosts still find their own files if this machine's are in the simulator's directory.
+    machines = request.getfixturevalue("cluster").directory if "cluster" in request.fixturenames else tmp_path
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     for name in HOST_PATHS:
-        monkeypatch.setattr(paths, name, tmp_path / "host" / name)
+        monkeypatch.setattr(paths, name, machines / "laptop" / getattr(paths, name).relative_to("/"))
     return tmp_path / "config/kubefort"
 
 
-def _cluster(config: Path) -> Iterator[FakeCoordinator]:
-    with Running(FakeCoordinator(overview=FINE)) as running:
-        credentials.save(config, credentials.admitted(running.fake.fleet_address, running.operator().identity))
-        yield running.fake
+def _give_access(cluster, name: str, config: Path) -> None:
+    """Each configuration is another operator's, so that the one simulated cluster can tell which was used."""
+    files.write(config, cluster.add_operator(name, "admin").read_bytes())
 
 
 @pytest.fixture
-def prod(directory: Path) -> Iterator[FakeCoordinator]:
-    yield from _cluster(directory / "prod.json")
+def prod(cluster, directory: Path) -> None:
+    _give_access(cluster, "prod", directory / "prod.json")
 
 
 @pytest.fixture
-def staging_cluster(directory: Path) -> Iterator[FakeCoordinator]:
-    yield from _cluster(directory / "staging.json")
+def own(cluster, directory: Path) -> None:
+    """The configuration of the cluster that this machine is a host of."""
+    _give_access(cluster, "own", paths.OPERATOR_CONFIG)
 
 
 @pytest.fixture
-def own(directory: Path) -> Iterator[FakeCoordinator]:
-    """The cluster that this machine is a host of."""
-    yield from _cluster(paths.OPERATOR_CONFIG)
-
-
-@pytest.fixture
-def both(prod: FakeCoordinator, staging_cluster: FakeCoordinator) -> dict[str, FakeCoordinator]:
-    return {"prod": prod, "staging": staging_cluster}
+def both(cluster, directory: Path, prod: None) -> None:
+    _give_access(cluster, "staging", directory / "staging.json")
 
 
 @pytest.mark.parametrize("base", ["", "relative"])
@@ -86,9 +82,21 @@ def test_the_directory_is_in_the_home_directory(monkeypatch: pytest.MonkeyPatch,
     assert contexts.directory() == Path("/home/alice/.config/kubefort")
 
 
-def test_the_only_context_is_the_default_and_is_not_named(prod: FakeCoordinator) -> None:
+@pytest.fixture
+def offline(directory: Path) -> None:
+    """The contexts prod and staging, for a test in which kfctl must call no coordinator."""
+    for name in ("prod", "staging"):
+        files.write(directory / f"{name}.json", "kfctl cannot read this")
+
+
+def creators(cluster) -> list[str]:
+    """Return who has created the tokens."""
+    return sorted(token.created_by for token in cluster.coordinator.tokens.valid())
+
+
+def test_the_only_context_is_the_default_and_is_not_named(cluster, prod):
     result = kfctl("token create")
-    assert len(prod.requests("CreateToken")) == 1
+    assert creators(cluster) == ["prod"]
     assert "Cluster:" not in result.stderr
 
 
@@ -96,28 +104,25 @@ def test_the_only_context_is_the_default_and_is_not_named(prod: FakeCoordinator)
     ("flag", "variable", "chosen"),
     [("--context prod", "", "prod"), ("", "staging", "staging"), ("--context prod", "staging", "prod")],
 )
-def test_a_flag_or_else_the_variable_chooses(
-    both: dict[str, FakeCoordinator], flag: str, variable: str, chosen: str
-) -> None:
+def test_a_flag_or_else_the_variable_chooses(cluster, both, flag, variable, chosen):
     result = kfctl(f"{flag} token create -o json", KUBEFORT_CONTEXT=variable)
-    assert [name for name, cluster in both.items() if cluster.asked] == [chosen]
+    assert creators(cluster) == [chosen]
     assert result.stderr.startswith(f"Cluster: {chosen}\n")
     assert json.loads(result.stdout)
 
 
 @pytest.mark.parametrize("line", ["doctor", "operator revoke alice", "--context qa status", "--context qa doctor"])
-def test_without_a_known_name_kfctl_lists_the_names(both: dict[str, FakeCoordinator], line: str) -> None:
+def test_without_a_known_name_kfctl_lists_the_names(offline, line):
     result = kfctl(line, "y\n")
     assert result.exit_code != 0
     assert result.stderr.startswith("error: ")
     assert "prod, staging" in result.stderr
-    assert not any(cluster.asked for cluster in both.values())
 
 
-def test_a_context_and_a_file_contradict_each_other(prod: FakeCoordinator) -> None:
-    assert kfctl("--context prod --kfctl-config x.json status").exit_code == 1
-    assert kfctl("status", KUBEFORT_CONTEXT="prod", KUBEFORT_CONFIG="x.json").exit_code == 1
-    assert not prod.asked
+def test_a_context_and_a_file_contradict_each_other(offline):
+    by_variables = kfctl("status", KUBEFORT_CONTEXT="prod", KUBEFORT_CONFIG="x.json")
+    for result in (kfctl("--context prod --kfctl-config x.json status"), by_variables):
+        assert (result.exit_code, "found both" in result.stderr) == (1, True)
 
 
 @pytest.mark.parametrize("name", ["../x", "a/b", "", ".hidden", "Prod", "-x", "a b", "a\n", "x" * 64])
@@ -126,9 +131,8 @@ def test_invalid_names_are_rejected(name: str) -> None:
         contexts.choose(contexts.ConfigFlags(name), "operator request", {})
 
 
-@pytest.mark.usefixtures("both")
 @pytest.mark.parametrize("line", ["status --help", "version --client", "config schema", "completion bash"])
-def test_a_command_without_a_cluster_needs_no_choice(line: str) -> None:
+def test_a_command_without_a_cluster_needs_no_choice(offline, line):
     assert kfctl(line).exit_code == 0
 
 
@@ -142,24 +146,22 @@ def test_the_cluster_is_named_before_a_question_and_only_for_changes() -> None:
     assert kfctl("--context prod status").stderr == ""
 
 
-def test_root_on_a_host_uses_its_own_cluster(own: FakeCoordinator, prod: FakeCoordinator) -> None:
+def test_root_on_a_host_uses_its_own_cluster(cluster, own, prod):
     assert str(paths.OPERATOR_CONFIG) in kfctl("token create").stderr
-    assert (len(own.requests("CreateToken")), prod.asked) == (1, [])
+    assert creators(cluster) == ["own"]
     assert kfctl("--context prod token create").stderr.startswith("Cluster: prod\n")
-    assert len(prod.requests("CreateToken")) == 1
+    assert creators(cluster) == ["own", "prod"]
 
 
-def test_another_user_on_a_host_uses_a_context(
-    own: FakeCoordinator, prod: FakeCoordinator, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_another_user_on_a_host_uses_a_context(cluster, own, prod, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     kfctl("token create")
-    assert (own.asked, len(prod.requests("CreateToken"))) == ([], 1)
+    assert creators(cluster) == ["prod"]
 
 
-@pytest.mark.usefixtures("prod")
 @pytest.mark.parametrize("command", [*sorted(contexts.ON_THIS_HOST), "restore", "support-bundle"])
-def test_a_command_for_this_host_never_uses_a_context(command: str) -> None:
+def test_a_command_for_this_host_never_uses_a_context(directory, command):
+    files.write(directory / "prod.json", "")
     parameters = {"source": "backup.tar", "local": True}
     chosen = contexts.choose(contexts.ConfigFlags(), command, parameters)
     assert chosen is not None
@@ -190,16 +192,13 @@ def test_the_wheel_does_not_advise_to_take_over_the_file_of_root(monkeypatch: py
 
 
 def test_a_support_bundle_does_not_take_this_host_for_a_remote_one_of_the_same_name(
-    prod: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def silent_agent(*_: object) -> None:
-        raise Unavailable("the agent is not connected")
-
-    monkeypatch.setattr(socket, "gethostname", lambda: FINE.hosts[0].name)
-    monkeypatch.setattr("kfctl.api.client.Client.log", silent_agent)
+    cluster, prod, tmp_path, monkeypatch
+):
+    cluster.stop_agent("cp1")
+    monkeypatch.setattr(socket, "gethostname", lambda: "cp1")
     monkeypatch.setattr(support_bundle, "stream_lines", lambda *_: pytest.fail("kfctl has collected from this host"))
     result = kfctl(f"--context prod support-bundle --output-file {tmp_path / 'support.tar.gz'}")
-    assert f"{FINE.hosts[0].name}: incomplete" in result.stderr
+    assert "cp1: incomplete" in result.stderr
 
 
 def test_each_cluster_has_its_own_downloads_in_the_cache(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -212,41 +211,38 @@ def test_each_cluster_has_its_own_downloads_in_the_cache(directory: Path, monkey
     assert [path.parent for path in downloads] == [Path("/home/alice/.cache/kubefort")] * 2
 
 
-def _get_access(cluster: FakeCoordinator, flag: str, grant_file: Path) -> None:
-    csr = kfctl(f"{flag} operator request").stdout
-    grant_file.write_bytes(document.encode(Grant(cluster.fleet_address, cluster.ca.sign(csr), cluster.ca.pem)))
-    assert kfctl(f"operator accept {grant_file}").exit_code == 0
-
-
-def test_getting_access_creates_private_contexts(coordinator: Running, directory: Path, tmp_path: Path) -> None:
-    _get_access(coordinator.fake, "", tmp_path / "grant.json")
-    _get_access(coordinator.fake, "--context qa", tmp_path / "grant.json")
+def test_getting_access_creates_private_contexts(cluster, directory, tmp_path):
+    csr, grant = tmp_path / "csr", tmp_path / "grant.json"
+    for name, flag in (("alice", ""), ("bob", "--context qa")):
+        csr.write_text(kfctl(f"{flag} operator request").stdout)
+        grant.write_text(cluster.kfctl("operator", "create", name, "--csr", csr).stdout)
+        assert kfctl(f"operator accept {grant}").exit_code == 0
     modes = {path.name: path.stat().st_mode & 0o777 for path in (directory, *directory.iterdir())}
     assert modes == {"kubefort": 0o700, "default.json": 0o600, "qa.json": 0o600}
     assert kfctl("--context qa nodes").exit_code == 0
 
 
-@pytest.mark.usefixtures("prod")
 @pytest.mark.parametrize("flag", ["", "--context prod"])
 @pytest.mark.parametrize("command", ["request", "accept grant.json"])
 def test_getting_access_overwrites_no_context(directory: Path, flag: str, command: str) -> None:
+    credentials.save(directory / "prod.json", credentials.admitted("127.0.0.1:1", of_another_cluster("a")))
     before = {path: path.read_bytes() for path in directory.iterdir()}
     assert kfctl(f"{flag} operator {command}").exit_code == 1
     assert {path: path.read_bytes() for path in directory.iterdir()} == before
 
 
-def test_a_hint_is_unchanged_and_a_note_names_the_cluster(both: dict[str, FakeCoordinator]) -> None:
-    hint = "run `kfctl doctor` as root on a control-plane host"
-    both["prod"].failures["CreateToken"] = Refused("no", hint)
-    *_, shown, note = kfctl("--context prod token create").stderr.splitlines()
-    assert shown.strip() == hint
+def test_a_hint_is_unchanged_and_a_note_names_the_cluster(both):
+    *_, shown, note = kfctl("--context prod token delete zzzzzz").stderr.splitlines()
+    assert shown.strip() == "run `kfctl token list`"
     assert "`kfctl --context prod`" in note
-    assert "--context" not in kfctl("token create", KUBEFORT_CONTEXT="prod").stderr
+    assert "--context" not in kfctl("token delete zzzzzz", KUBEFORT_CONTEXT="prod").stderr
 
 
-def test_a_failed_operation_names_the_cluster(both: dict[str, FakeCoordinator]) -> None:
-    both["prod"].states = [operation("failed")]
-    assert "`kfctl --context prod`" in kfctl("--context prod node cordon w1").stderr
+def test_a_failed_operation_names_the_cluster(cluster, both):
+    cluster.api.add(pod("bare", "w1", owner=""))
+    result = kfctl("--context prod node drain w1 --yes")
+    assert cluster.operation().status == "failed"
+    assert "`kfctl --context prod`" in result.stderr
 
 
 @pytest.mark.usefixtures("both")
@@ -262,18 +258,18 @@ def test_a_result_has_the_note_on_a_host_of_another_cluster() -> None:
     assert str(paths.OPERATOR_CONFIG) in kfctl("--context prod nodes").stderr
 
 
-def test_version_without_a_choice_prints_that_of_kfctl(both: dict[str, FakeCoordinator]) -> None:
+def test_version_without_a_choice_prints_that_of_kfctl(both):
     result = kfctl("version -o json")
     assert (result.exit_code, json.loads(result.stdout)) == (0, {"kfctl": kubefort.__version__})
     assert "prod, staging" in result.stderr
-    assert not any(cluster.asked for cluster in both.values())
     assert "coordinator" in json.loads(kfctl("--context prod version -o json").stdout)
 
 
-def test_fixes_name_the_cluster_unless_they_are_for_a_host(both: dict[str, FakeCoordinator]) -> None:
+def test_fixes_name_the_cluster_unless_they_are_for_a_host(cluster, both):
     script = fixes.run(*fixes.script("touch a\nkfctl apply -f a"))
     todo = (fixes.kfctl("node", "unpause", "w1"), fixes.kfctl("restore", host="cp1"), script)
-    both["prod"].health = ClusterHealth((Finding("Novel", "a problem", fixes=todo),))
+    health = ClusterHealth((Finding("Novel", "a problem", fixes=todo),))
+    calls.edit_answers(cluster, "GetOverview", "overview", lambda overview: {**overview, "health": health})
     findings = json.loads(kfctl("--context prod doctor -o json").stdout)
     (novel,) = [finding for finding in findings if finding["reason"] == "Novel"]
     assert [" ".join(fix["arguments"]) for fix in novel["fixes"]] == [
@@ -284,25 +280,25 @@ def test_fixes_name_the_cluster_unless_they_are_for_a_host(both: dict[str, FakeC
 
 
 @pytest.fixture
-def unreachable(own: FakeCoordinator, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def unreachable(cluster, own: None, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make this host one of several coordinators of its own cluster, with the context "far" for one that is down."""
     files.write(paths.REPLICA, "")
-    files.write(paths.IDENTITY / "ca.crt", own.ca.pem)
-    credentials.save(directory / "far.json", credentials.admitted("127.0.0.1:1", FakeCoordinator().ca.identity("a")))
+    files.write(paths.IDENTITY / "ca.crt", cluster.coordinator.pki.fleet_bundle)
+    credentials.save(directory / "far.json", credentials.admitted(f"{FAR}:7444", of_another_cluster("a")))
 
     def fail(*_: object, **__: object) -> None:
         pytest.fail("kfctl has used this host's state for another cluster")
 
     monkeypatch.setattr(coordinator_setup, "call", fail)
     monkeypatch.setattr(probes, "stored_spec", fail)
+    monkeypatch.setattr(probes, "ask", lambda *_: asyncio.sleep(0, probes.AddressResponse()))
     for name in ("local.disks.Disks", "local.full_disks.find", "actions.diagnostics.doctor.stored_spec"):
         monkeypatch.setattr(f"kfctl.{name}", fail)
 
 
-@pytest.mark.usefixtures("unreachable")
-@pytest.mark.parametrize(
-    "line",
-    [
+def test_a_remote_cluster_is_not_mixed_with_this_host(cluster, unreachable):
+    requests = calls.record(cluster)
+    for line in (
         "status",
         "doctor",
         "restore --yes",
@@ -310,16 +306,12 @@ def unreachable(own: FakeCoordinator, directory: Path, monkeypatch: pytest.Monke
         "etcd snapshot list",
         "accept-data w1 --yes",
         "address set --all --yes",
-        "address reconnect 127.0.0.1",
+        f"address reconnect {FAR}",
         "support-bundle",
         "etcd defrag --quota 4Gi --dry-run",
-    ],
-)
-def test_a_remote_cluster_is_not_mixed_with_this_host(own: FakeCoordinator, line: str) -> None:
-    result = kfctl(f"--context far {line}")
-    assert result.exit_code != 0
-    assert "127.0.0.1:1" in result.output
-    assert not own.asked
+    ):
+        result = kfctl(f"--context far {line}")
+        assert (result.exit_code != 0, f"{FAR}:7444" in result.output, requests) == (True, True, []), line
 
 
 @pytest.mark.usefixtures("unreachable")
@@ -339,32 +331,23 @@ async def test_a_remote_cluster_gets_no_path_or_download_of_this_host(tmp_path: 
         assert not await staging._leader_can_read(None, tmp_path, [])  # type: ignore[arg-type]
 
 
-def test_another_version_is_reported_once_and_before_an_error(prod: FakeCoordinator) -> None:
-    prod.version = "9.9.9"
-    prod.states = [operation("succeeded")]
+def test_another_version_is_reported_once_and_before_an_error(cluster, prod):
+    calls.pretend_version(cluster, "9.9.9")
     result = kfctl("node drain w1 --yes -o json")  # connects twice
-    assert result.stderr.count("warning:") == 1
+    assert (result.exit_code, result.stderr.count("warning:")) == (0, 1)
     assert "9.9.9" not in result.stdout
 
-    prod.failures["StartOperation"] = InvalidInput("unknown field")
-    warning, error = kfctl("node cordon w1").stderr.splitlines()
+    warning, error, *_ = kfctl("node cordon w9").stderr.splitlines()
     assert kubefort.__version__ in warning
     assert "9.9.9" in warning
-    assert error == "error: unknown field"
+    assert error == "error: there is no host w9"
 
 
-@pytest.mark.parametrize(
-    "line", ["shutdown --yes", "etcd defrag --quota 4Gi --dry-run", "address reconnect 127.0.0.1 --dry-run"]
-)
-def test_commands_that_work_without_a_leader_report_another_version(
-    prod: FakeCoordinator, line: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kfctl.actions.hosts.shutdown.VERSION_CHECK_S", 60.0)
-    prod.version = "9.9.9"
-    prod.states = [operation("succeeded")]
-    assert kfctl(line).stderr.count("the coordinator has 9.9.9") == 1
+def test_commands_that_work_without_a_leader_report_another_version(cluster, prod):
+    calls.pretend_version(cluster, "9.9.9")
+    for line in ("etcd defrag --quota 4Gi --dry-run", "address reconnect 127.0.0.1 --dry-run", "shutdown --yes"):
+        assert kfctl(line).stderr.count("the coordinator has 9.9.9") == 1, line
 
 
-def test_the_same_version_is_not_reported(prod: FakeCoordinator) -> None:
-    prod.version = kubefort.__version__
+def test_the_same_version_is_not_reported(prod):
     assert kfctl("status").stderr == ""

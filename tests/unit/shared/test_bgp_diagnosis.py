@@ -15,9 +15,8 @@ from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort_coordinator.features.metrics.hosts import bgp_samples
 from msgspec.structs import replace
 
-from tests.support.kfctl.fake_coordinator import operation
 from tests.support.kfctl.fixes import findings
-from tests.support.kfctl.overviews import host, overview
+from tests.support.kfctl.overviews import host, operation, overview
 
 API = "192.0.2.10/32"
 UP = BgpSession("10.0.0.253", "established", 65010, 65001, bfd="up", since=40.0, exported=1)

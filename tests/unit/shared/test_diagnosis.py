@@ -12,9 +12,8 @@ from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 
-from tests.support.kfctl.fake_coordinator import operation
 from tests.support.kfctl.fixes import findings
-from tests.support.kfctl.overviews import host, overview
+from tests.support.kfctl.overviews import host, operation, overview
 
 
 def summaries(seen: Overview) -> list[str]:

@@ -20,9 +20,8 @@ from kubefort.model.reports.overview import Absence, HostOverview, HostPower, Sn
 from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
 
-from tests.support.kfctl.fake_coordinator import operation
 from tests.support.kfctl.fixes import faults, findings, parse
-from tests.support.kfctl.overviews import host, overview
+from tests.support.kfctl.overviews import host, operation, overview
 from tests.support.paths import REPOSITORY
 
 WORKER = host("w1", role="worker")

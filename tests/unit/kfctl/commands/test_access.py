@@ -18,10 +18,8 @@ from kubefort.kubeadm import documents
 from kubefort.pki import identity
 from kubefort.pki.ca import CertificateAuthority
 from kubefort.system import paths, user_files
-from kubefort.v1 import control_pb2
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running
+from tests.support.kfctl import calls
 
 
 def run(config: Path, *arguments: str) -> Result:
@@ -40,42 +38,40 @@ def fail_stat(monkeypatch: pytest.MonkeyPatch, directory: Path, code: int) -> No
     monkeypatch.setattr(os, "stat", failing)
 
 
-def test_kubeconfigs_of_two_clusters_with_one_name_share_no_name(kfctl: Kfctl, tmp_path: Path) -> None:
-    def names(text: str) -> set[str]:
-        document = yaml.safe_load(text)
+def test_kubeconfigs_of_two_clusters_with_one_name_share_no_name(simulate):
+    def names(cluster, flags):
+        document = yaml.safe_load(cluster.kfctl(f"kubeconfig {flags}").stdout)
         (context,) = document["contexts"]
         assert context["context"] == {"cluster": document["clusters"][0]["name"], "user": document["users"][0]["name"]}
         assert document["current-context"] == context["name"]
         return {context["name"], *context["context"].values()}
 
-    with Running(FakeCoordinator()) as other:
-        credentials.save(tmp_path / "other.json", other.operator())
-        for flags in ((), ("--user", "alice")):
-            own_names = names(kfctl("kubeconfig", *flags).stdout)
-            assert own_names == names(kfctl("kubeconfig", *flags).stdout)
-            assert own_names.isdisjoint(names(run(tmp_path / "other.json", "kubeconfig", *flags).stdout))
+    first = simulate(1, 2)
+    own_names = {flags: names(first, flags) for flags in ("", "--user alice")}
+    assert own_names == {flags: names(first, flags) for flags in own_names}
+    other = simulate(1, 0)
+    for flags in own_names:
+        assert own_names[flags].isdisjoint(names(other, flags))
 
 
-@pytest.mark.parametrize(
-    ("server", "url", "tls_name"),
-    [
+def test_another_server_is_still_verified(cluster):
+    for server, url, tls_name in (
         ("203.0.113.1", "https://203.0.113.1:6443", "kubernetes"),
         ("https://API.example.org:8443/", "https://api.example.org:8443", "kubernetes"),
         ("https://api.example.org", "https://api.example.org:443", "kubernetes"),
         ("2001:db8::1", "https://[2001:db8::1]:6443", "kubernetes"),
-        ("10.0.0.100:443", "https://10.0.0.100:443", None),
-    ],
-)
-def test_another_server_is_still_verified(kfctl: Kfctl, server: str, url: str, tls_name: str | None) -> None:
-    cluster = yaml.safe_load(kfctl("kubeconfig", "--server", server).stdout)["clusters"][0]["cluster"]
-    assert (cluster.pop("server"), cluster.pop("tls-server-name", None)) == (url, tls_name)
-    assert list(cluster) == ["certificate-authority-data"]
+        ("192.0.2.250:443", "https://192.0.2.250:443", None),
+    ):
+        entry = yaml.safe_load(cluster.kfctl("kubeconfig", "--server", server).stdout)["clusters"][0]["cluster"]
+        assert (entry.pop("server"), entry.pop("tls-server-name", None)) == (url, tls_name)
+        assert list(entry) == ["certificate-authority-data"]
 
 
-@pytest.mark.parametrize("server", ["", "http://a", "a:0", "a:70000", "a/path", "1.2.3.999", "[1.2]", "a b", "u@a"])
-def test_an_invalid_server_gets_no_certificate(kfctl: Kfctl, fake: FakeCoordinator, server: str) -> None:
-    assert kfctl("kubeconfig", "--server", server).exit_code == 1
-    assert not fake.requests("IssueKubeconfig")
+def test_an_invalid_server_gets_no_certificate(cluster):
+    requests = calls.record(cluster, "IssueKubeconfig")
+    for server in ("", "http://a", "a:0", "a:70000", "a/path", "1.2.3.999", "[1.2]", "a b", "u@a"):
+        assert (cluster.kfctl("kubeconfig", "--server", server).exit_code, requests) == (1, []), server
+    assert (cluster.kfctl("kubeconfig --server a").exit_code, len(requests)) == (0, 1)
 
 
 def test_several_coordinators_need_ip_addresses_of_one_family() -> None:
@@ -86,9 +82,9 @@ def test_several_coordinators_need_ip_addresses_of_one_family() -> None:
             addresses.of_coordinators(values)
 
 
-def test_the_hint_for_a_kubeconfig_can_be_pasted(kfctl: Kfctl, tmp_path: Path) -> None:
+def test_the_hint_for_a_kubeconfig_can_be_pasted(cluster, tmp_path):
     target = tmp_path / "Ann's $Clusters" / "admin.conf"
-    result = kfctl("kubeconfig", "--output-file", str(target))
+    result = cluster.kfctl("kubeconfig", "--output-file", target)
     assert shlex.split(result.stderr.rpartition("run: ")[2]) == ["export", f"KUBECONFIG={target}"]
 
 
@@ -106,31 +102,29 @@ def test_an_administrators_kubeconfig_renews_any_other_administrators(tmp_path: 
         kubeconfig.save(tmp_path / "config", of("alice"))
 
 
-@pytest.mark.parametrize("command", [("revoke", "admin@laptop", "--yes"), ("set-role", "admin@laptop", "viewer")])
-def test_access_that_remains_is_a_failure(command: tuple[str, ...], tmp_path: Path) -> None:
-    remaining = control_pb2.RemainingAccess(message="its kubeconfigs may still work", hint="repair the API")
-
-    class WithoutApi(FakeCoordinator):
-        async def RevokeOperator(self, request: Any, context: Any) -> control_pb2.RevokeOperatorResponse:
-            return control_pb2.RevokeOperatorResponse(remaining_access=remaining)
-
-        async def SetOperatorRole(self, request: Any, context: Any) -> control_pb2.SetOperatorRoleResponse:
-            return control_pb2.SetOperatorRoleResponse(remaining_access=remaining)
-
-    with Running(WithoutApi()) as coordinator:
-        credentials.save(tmp_path / "kfctl.json", coordinator.operator())
-        result = run(tmp_path / "kfctl.json", "operator", *command)
+@pytest.mark.parametrize(
+    ("command", "rpc"), [("revoke alice --yes", "RevokeOperator"), ("set-role alice viewer", "SetOperatorRole")]
+)
+def test_access_that_remains_is_a_failure(cluster, command, rpc):
+    assert cluster.kfctl("kubeconfig", config=cluster.add_operator("alice", "admin")).exit_code == 0
+    cluster.power_off("cp1")
+    answers = []
+    cluster.simulation.tap.after[rpc] = lambda answer: answers.append(answer) or answer
+    result = cluster.kfctl(f"operator {command}")
     assert (result.exit_code, result.stdout) == (1, "")
+    remaining = answers[-1].remaining_access
+    assert "kubeconfig" in remaining.message
     assert remaining.message in result.stderr
-    assert remaining.hint in result.stderr
+    assert remaining.hint.splitlines()[0] in result.stderr
 
 
-def test_revoke_names_what_only_a_rotation_ends(kfctl: Kfctl) -> None:
-    result = kfctl("operator", "revoke", "admin@laptop", "--yes")
+def test_revoke_names_what_only_a_rotation_ends(cluster):
+    cluster.add_operator("alice", "admin")
+    result = cluster.kfctl("operator revoke alice --yes")
     assert (result.exit_code, "kfctl certs rotate ca" in result.stderr) == (0, True)
 
 
-def test_files_from_windows_give_access_at_another_address(kfctl: Kfctl, coordinator: Running, tmp_path: Path) -> None:
+def test_files_from_windows_give_access_at_another_address(cluster, tmp_path):
     def save_like_notepad(path: Path, text: str) -> str:
         path.write_text(text, encoding="utf-8-sig", newline="\r\n")
         return str(path)
@@ -138,12 +132,11 @@ def test_files_from_windows_give_access_at_another_address(kfctl: Kfctl, coordin
     config = tmp_path / "alice.json"
     csr = save_like_notepad(tmp_path / "csr", run(config, "operator", "request").stdout)
     save_like_notepad(operators.key_file(config), operators.key_file(config).read_text())
-    grant = save_like_notepad(tmp_path / "grant", kfctl("operator", "create", "alice", "--csr", csr).stdout)
-    address = f"localhost:{coordinator.operator().address.rpartition(':')[2]}"
-    assert run(config, "operator", "accept", grant, "--address", address).exit_code == 0
+    grant = save_like_notepad(tmp_path / "grant", cluster.kfctl("operator", "create", "alice", "--csr", csr).stdout)
+    assert cluster.kfctl("operator", "accept", grant, "--address", "127.0.0.1:7444", config=config).exit_code == 0
     save_like_notepad(config, config.read_text())
-    assert run(config, "operator", "list").exit_code == 0
-    assert credentials.read(config).address == address
+    assert cluster.kfctl("operator list", config=config).exit_code == 0
+    assert credentials.read(config).address == "127.0.0.1:7444"
 
 
 @pytest.mark.parametrize(
@@ -151,11 +144,11 @@ def test_files_from_windows_give_access_at_another_address(kfctl: Kfctl, coordin
     [("-----BEGIN".encode("utf-16"), "UTF-8"), (b"a" * (user_files.MAX_KEY_BYTES + 1), "256 KiB")],
     ids=["UTF-16", "too large"],
 )
-def test_a_file_that_cannot_be_read_is_refused(kfctl: Kfctl, tmp_path: Path, content: bytes, named: str) -> None:
+def test_a_file_that_cannot_be_read_is_refused(cluster, tmp_path: Path, content: bytes, named: str) -> None:
     file = tmp_path / "file"
     file.write_bytes(content)
     for result in (
-        kfctl("operator", "create", "alice", "--csr", str(file)),
+        cluster.kfctl("operator", "create", "alice", "--csr", file),
         run(tmp_path / "alice.json", "operator", "accept", str(file)),
         run(file, "operator", "list"),
     ):
@@ -194,7 +187,7 @@ def test_root_stays_with_its_own_cluster_if_the_disk_fails(tmp_path: Path, monke
     assert contexts.path_without_flags() == paths.OPERATOR_CONFIG
 
 
-def test_yes_and_force_do_not_abandon_volumes(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    for flags in (("--force",), ("--abandon-volumes",)):
-        kfctl("node", "remove", "w1", "--no-drain", "--yes", *flags)
-    assert [b"abandonVolumes" in request.arguments for request in fake.requests("StartOperation")] == [False, True]
+def test_yes_and_force_do_not_abandon_volumes(cluster):
+    for host, flag, abandons in (("w1", "--force", False), ("w2", "--abandon-volumes", True)):
+        assert cluster.kfctl_on("coordinator", f"node remove {host} --no-drain --yes {flag}").exit_code == 0
+        assert calls.stored_arguments(cluster, "reset").abandon_volumes == abandons

@@ -1,199 +1,213 @@
 """kfctl apply and kfctl plan -f send the file to the coordinator and show its plan."""
 
 import json
-import os
-from pathlib import Path
 
 import pytest
-from click.testing import Result
-from kfctl.actions.upgrades import upgrade_target
-from kfctl.api.client import Client
 from kubefort.model import document
-from kubefort.model.operations.operation import ApplyArguments, EtcdStep, Loss, Plan
-from kubefort.model.reports.overview import Overview
-from kubefort.model.settings.cluster import Cluster
-from kubefort.system import paths
+from kubefort.model.operations.operation import ApplyArguments
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.cluster_file import HEAD
+from tests.support.kfctl import calls
+from tests.support.kfctl.bundles import WITH_ETCD_STEP, replace_downloads
 
-CONTENT = b"apiVersion: kubefort.dev/v1\nkind: Cluster\n"
+RESTART = "components: {kube-apiserver: {extraArgs: {v: '4'}}}"
+DOWNTIME = "the API will be unavailable"
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> str:
-    (tmp_path / "cluster.yaml").write_bytes(CONTENT)
-    return str(tmp_path / "cluster.yaml")
+def file(tmp_path):
+    """Return a function that writes cluster.yaml with these lines, and returns its path."""
+
+    def write(*lines):
+        (tmp_path / "cluster.yaml").write_text(HEAD + "\n".join(lines))
+        return tmp_path / "cluster.yaml"
+
+    return write
 
 
-def test_plan_and_dry_run_show_the_same_plan(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
-    fake.plan = Plan((operation(title="First"), operation("queued", title="Second")), ("a becomes b",), ("unused",))
-    planned, rehearsed = kfctl("plan", "-f", file), kfctl("apply", "-f", file, "--dry-run")
+@pytest.fixture
+def edit(cluster, tmp_path, monkeypatch):
+    """Return a function that runs `kfctl config edit` with an editor."""
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+
+    def run(editor, *flags):
+        monkeypatch.setenv("KUBE_EDITOR", editor)
+        return cluster.kfctl("config", "edit", *flags)
+
+    return run
+
+
+def settings(cluster):
+    return cluster.coordinator.records.require_cluster().cluster
+
+
+def sent(requests, *, dry_run=False):
+    chosen = [request for request in requests if request.dry_run == dry_run]
+    return [document.decode(request.arguments, ApplyArguments, "the request") for request in chosen]
+
+
+def test_plan_and_dry_run_show_the_same_plan(cluster, file):
+    path = file(RESTART, "kubernetesVersion: v1.36.2")
+    calls.edit_answers(cluster, "StartPlan", "plan", lambda plan: {**plan, "warnings": ["unused"]})
+    planned, rehearsed = cluster.kfctl("plan", "-f", path), cluster.kfctl("apply", "-f", path, "--dry-run")
     assert planned.stdout == rehearsed.stdout
-    assert [line for line in planned.stdout.splitlines() if line[:1].strip()] == ["a becomes b", "First", "Second"]
-    assert len(planned.stdout.split()) == 5, "the phases are behind a flag"
+    assert (planned.exit_code, rehearsed.exit_code, calls.started(cluster)) == (3, 0, [])
     assert "unused" in planned.stderr
-    assert (planned.exit_code, rehearsed.exit_code) == (3, 0)
-    assert [request.dry_run for request in fake.requests("StartPlan")] == [True, True]
-    assert operation().phases[0].title in kfctl("plan", "-f", file, "--show-phases").stdout
+
+    plan = cluster.json("apply", "-f", path, "--dry-run")
+    first, second = plan["operations"]
+    headings = [line for line in planned.stdout.splitlines() if line[:1].strip()]
+    assert headings == [*plan["differences"], first["title"], second["title"]]
+    phase = f"\n  {first['phases'][0]['title']}\n"
+    assert phase not in planned.stdout
+    assert phase in cluster.kfctl("plan", "-f", path, "--show-phases").stdout
 
 
-def test_a_viewer_plans_without_reading_or_storing_files(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
-    Path(file).write_bytes(CONTENT + b"files: [{path: /etc/a, source: not-in-this-checkout}]\n")
-    fake.overview = Overview("0.1.0", 1.0, Cluster("v1.36.2"), redacted=True)
-    fake.plan = Plan(differences=("a becomes b",), unchecked=("files./etc/a.source",))
-    planned = kfctl("plan", "-f", file)
+def test_a_viewer_plans_without_reading_or_storing_files(cluster, file, tmp_path):
+    (tmp_path / "a").write_text("only the admin has this")
+    path = file("files: [{path: /etc/a, source: a}]")
+    assert cluster.kfctl("apply", "-f", path).exit_code == 0
+    (tmp_path / "a").unlink()
+    file("files: [{path: /etc/a, source: a}]", RESTART)
+    viewer, requests = cluster.add_operator("alice", "viewer"), calls.record(cluster, "StoreFile", "StartPlan")
+    planned = cluster.kfctl("plan", "-f", path, config=viewer)
     assert (planned.exit_code, "files./etc/a.source" in planned.stdout) == (3, True)
-    assert fake.requests("StoreFile") == fake.requests("StartPlan") == []
-    assert kfctl("apply", "-f", file).exit_code == 1
+    assert cluster.kfctl("apply", "-f", path, config=viewer).exit_code == 1
+    assert requests == []
 
 
-def test_apply_starts_the_plan_once_and_follows_the_operation(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
-    fake.plan, fake.states = Plan((operation(),)), [operation("succeeded")]
-    done = kfctl("apply", "-f", file, "--max-unavailable=10%", "-o", "json")
-    _, request = fake.requests("StartPlan")
-    assert (done.exit_code, request.kind, request.dry_run) == (0, "apply", False)
-    assert document.decode(request.arguments, ApplyArguments, "arguments") == ApplyArguments(
-        file, CONTENT, max_unavailable="10%"
+def test_apply_starts_the_plan_once_and_follows_the_operation(cluster, file):
+    path, requests = file(RESTART), calls.record(cluster, "StartPlan")
+    done = cluster.kfctl("apply", "-f", path, "--max-unavailable=10%", "-o", "json")
+    assert (done.exit_code, json.loads(done.stdout.splitlines()[-1])["status"]) == (0, "applied")
+    assert sent(requests) == [ApplyArguments(str(path), path.read_bytes(), max_unavailable="10%")]
+    assert (calls.started(cluster), cluster.operation().status) == (["configure"], "succeeded")
+    assert cluster.host("cp1").applied.cluster.component("kube-apiserver").extra_args == {"v": "4"}
+
+
+def test_an_empty_plan_is_reported_as_unchanged(cluster, file):
+    assert cluster.kfctl("plan", "-f", file()).exit_code == 0
+    assert cluster.json("apply", "-f", file())["status"] == "unchanged"
+    assert calls.started(cluster) == []
+
+
+def test_apply_prints_the_warnings_of_the_first_operation_once(cluster, file):
+    calls.edit_answers(cluster, "WatchOperation", "operation", lambda state: {**state, "warnings": [DOWNTIME]})
+    assert cluster.kfctl("apply", "-f", file(RESTART)).output.count(DOWNTIME) == 1
+
+
+def test_resuming_a_queued_operation_prints_the_warnings_it_starts_with(cluster, file):
+    cluster.host("cp1").is_stuck = True
+    cluster.kfctl("apply", "-f", file("kubernetesVersion: v1.36.2"), "--timeout=1s")
+    assert DOWNTIME in "".join(cluster.abort().warnings)
+    assert DOWNTIME not in cluster.kfctl("operation resume --timeout=1s").output
+
+    cluster.abort()
+    calls.edit_answers(cluster, "ResumeOperation", "operation", lambda state: {**state, "phases": []})  # as if queued
+    assert cluster.kfctl("operation resume --timeout=1s").stdout.count(DOWNTIME) == 1
+
+
+def test_a_new_version_is_downloaded_after_the_file_was_checked_and_never_in_a_dry_run(simulate, file):
+    cluster = simulate(1, 0)
+    downloads = replace_downloads(cluster)
+    path = file("kubernetesVersion: v1.36.9")
+    assert (cluster.kfctl_on("coordinator", "plan", "-f", path).exit_code, downloads) == (3, [])
+    calls.refuse(cluster, "StartPlan", "the file is wrong")
+    assert (cluster.kfctl_on("coordinator", "apply", "-f", path).exit_code, downloads) == (1, [])
+
+    requests = calls.record(cluster, "StartPlan")
+    done = cluster.kfctl_on("coordinator", "apply", "-f", path, "--delete-emptydir-data")
+    assert (done.exit_code, [wanted.kubernetes_version for wanted, _ in downloads]) == (0, ["v1.36.9"])
+    assert done.stdout.startswith("kubernetesVersion: v1.35.6 -> v1.36.9\n\nUpgrade")
+    assert [arguments.awaited_bundles for arguments in sent(requests, dry_run=True)] == [("v1.36.9",), ()]
+    assert settings(cluster).kubernetes_version == "v1.36.9"
+    assert calls.stored_arguments(cluster, "upgrade").drain.delete_emptydir_data
+
+
+def test_a_download_has_the_load_balancer_of_the_file(cluster, file):
+    downloads = replace_downloads(cluster)
+    cluster.kfctl_on(
+        "coordinator", "apply", "-f", file("kubernetesVersion: v1.36.9", "loadBalancer: nginx"), "--timeout=1s"
     )
-    assert [request.id for request in fake.requests("WatchOperation")] == ["op-1"]
-    assert json.loads(done.stdout.splitlines()[-1])["status"] == "applied"
+    assert [wanted.load_balancer for wanted, _ in downloads] == ["nginx"]
 
 
-def test_an_empty_plan_is_reported_as_unchanged(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
-    assert kfctl("plan", "-f", file).exit_code == 0
-    assert json.loads(kfctl("apply", "-f", file, "-o", "json").stdout)["status"] == "unchanged"
-    assert fake.requests("WatchOperation") == []
+def test_edit_applies_the_edited_settings(cluster, edit, tmp_path):
+    assert (edit("true").exit_code, calls.started(cluster)) == (0, [])
+    result = edit("sed -i '$a kubelet: {maxPods: 50}'", "--max-unavailable=2")
+    assert (result.exit_code, cluster.host("w1").applied.cluster.kubelet) == (0, {"maxPods": 50})
+    assert calls.stored_arguments(cluster).max_unavailable == "2"
+    assert list(tmp_path.glob("kfctl-edit-*")) == []
 
 
-def test_apply_prints_the_warnings_of_the_first_operation_once(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
-    fake.states = [operation(status, warnings=("API downtime",)) for status in ("running", "succeeded")]
-    fake.plan = Plan((fake.states[0],))
-    assert kfctl("apply", "-f", file).stdout.count("API downtime") == 1
-
-
-def test_resuming_a_queued_operation_prints_the_warnings_it_starts_with(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.states = [operation(phases=()), operation("succeeded", warnings=("API downtime",))]
-    assert kfctl("operation", "resume", "op-1").stdout.count("API downtime") == 1
-
-
-def test_a_new_version_is_downloaded_after_the_file_was_checked_and_never_in_a_dry_run(
-    kfctl: Kfctl, fake: FakeCoordinator, file: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    downloads = []
-
-    def download(config: Path, target: upgrade_target.UpgradeTarget, *_: object) -> None:
-        downloads.append((target.downloads, target.cluster.load_balancer, len(fake.requests("StartPlan"))))
-
-    monkeypatch.setattr(upgrade_target, "download", download)
-    monkeypatch.setattr(paths, "COORDINATOR", tmp_path)
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    Path(file).write_bytes(CONTENT + b"kubernetesVersion: v1.36.9\nloadBalancer: nginx\n")
-    fake.overview = Overview("0.1.0", 1.0, Cluster("v1.36.2"))
-    fake.plan = Plan(differences=("kubernetesVersion: v1.36.2 -> v1.36.9",))
-    assert (kfctl("plan", "-f", file).exit_code, downloads) == (3, [])
-
-    fake.plan, fake.states = Plan((operation(title="Upgrade"),), fake.plan.differences), [operation("succeeded")]
-    done = kfctl("apply", "-f", file, "--delete-emptydir-data")
-    assert (done.exit_code, downloads) == (0, [(("v1.36.9",), "nginx", 2)])
-    assert done.stdout.startswith("kubernetesVersion: v1.36.2 -> v1.36.9\n\nUpgrade")
-    sent = [(each.dry_run, document.decode(each.arguments, ApplyArguments, "")) for each in fake.requests("StartPlan")]
-    assert [(dry, bool(each.awaited_bundles)) for dry, each in sent] == [
-        (True, True),
-        (True, True),
-        (True, False),
-        (False, False),
-    ]
-    assert sent[-1][1].drain.delete_emptydir_data
-
-
-def edit(kfctl: Kfctl, monkeypatch: pytest.MonkeyPatch, editor: str, *flags: str) -> Result:
-    monkeypatch.setenv("KUBE_EDITOR", editor)
-    return kfctl("config", "edit", *flags)
-
-
-def test_edit_applies_the_edited_settings(kfctl: Kfctl, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (edit(kfctl, monkeypatch, "true").exit_code, fake.requests("StartPlan")) == (0, [])
-    result = edit(kfctl, monkeypatch, "sed -i '$a store: sqlite'", "--max-unavailable=2")
-    _, request = fake.requests("StartPlan")
-    sent = document.decode(request.arguments, ApplyArguments, "")
-    assert (result.exit_code, request.dry_run, sent.max_unavailable) == (0, False, "2")
-    assert sent.content.endswith(CONTENT + b"store: sqlite\n")
-    assert not Path(sent.name).exists()
-
-
-@pytest.mark.parametrize(("store", "changes_meanwhile"), [("mysql", False), ("sqlite", True)])
-def test_an_edit_that_is_not_applied_is_kept(
-    kfctl: Kfctl,
-    fake: FakeCoordinator,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    store: str,
-    changes_meanwhile: bool,
-) -> None:
-    async def cluster_file(_: Client) -> dict[str, str]:
-        return {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "name": names.pop()}
-
+@pytest.mark.parametrize(("line", "changes_meanwhile"), [("profile: unknown", False), ("certSans: [a.example]", True)])
+def test_an_edit_that_is_not_applied_is_kept(cluster, edit, tmp_path, line, changes_meanwhile):
     names = ["a", "b" if changes_meanwhile else "a"]
-    monkeypatch.setattr(Client, "cluster_file", cluster_file)
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    result = edit(kfctl, monkeypatch, f"sed -i '$a store: {store}'")
+    calls.edit_answers(cluster, "GetClusterFile", "file", lambda file: {**file, "name": names.pop()})
+    requests = calls.record(cluster, "StartPlan")
+    result = edit(f"sed -i '$a {line}'")
     (kept,) = tmp_path.glob("kfctl-edit-*/cluster.yaml")
-    assert (result.exit_code, str(kept) in result.stderr, fake.requests("StartPlan")) == (1, True, [])
-    assert store in kept.read_text()
+    assert (result.exit_code, str(kept) in result.stderr, requests) == (1, True, [])
+    assert ("changed meanwhile" in result.stderr) == changes_meanwhile
+    assert line in kept.read_text()
 
 
-def test_a_dry_run_keeps_the_edit(kfctl: Kfctl, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    result = edit(kfctl, monkeypatch, "sed -i '$a store: sqlite'", "--dry-run")
+def test_a_dry_run_keeps_the_edit(cluster, edit, tmp_path):
+    result = edit("sed -i '$a certSans: [a.example]'", "--dry-run")
     (kept,) = tmp_path.glob("kfctl-edit-*/cluster.yaml")
-    assert (result.exit_code, str(kept) in result.stderr, "store: sqlite" in kept.read_text()) == (0, True, True)
+    assert (result.exit_code, str(kept) in result.stderr, "a.example" in kept.read_text()) == (0, True, True)
+    assert calls.started(cluster) == []
 
 
-@pytest.mark.parametrize(
-    ("answer", "flags", "started"),
-    [("", (), []), ("n\n", (), []), ("y\n", (), [(("bgp",), False)]), ("", ("--yes",), [((), True)])],
-)
-def test_removals_are_listed_and_confirmed(
-    kfctl: Kfctl, fake: FakeCoordinator, file: str, answer: str, flags: tuple[str, ...], started: list[object]
-) -> None:
-    Path(file).write_bytes(CONTENT + b"complete: true\n")
-    fake.plan, fake.states = Plan((operation(),), removals=("bgp",), kept=("hosts w1",)), [operation("succeeded")]
-    result = kfctl("apply", "-f", file, *flags, input=answer)
-    sent = [document.decode(e.arguments, ApplyArguments, "") for e in fake.requests("StartPlan") if not e.dry_run]
-    assert ([(each.confirmed, each.yes) for each in sent], result.exit_code) == (started, 0 if started else 1)
-    assert [(result.stdout + result.stderr).count(each) for each in ("  bgp\n", "  hosts w1\n")] == [1, 1]
+def complete_file(cluster, file):
+    """Return a complete cluster.yaml that omits only the host w2."""
+    exported = cluster.json("config view")
+    exported["hosts"] = [host for host in exported["hosts"] if host["name"] != "w2"]
+    path = file()
+    path.write_text(json.dumps(exported))
+    return path
 
 
-@pytest.mark.parametrize("answer", ["y", "n"])
-def test_steps_of_etcd_are_confirmed(kfctl: Kfctl, fake: FakeCoordinator, file: str, answer: str) -> None:
-    Path(file).write_bytes(CONTENT + b"kubernetesVersion: v1.36.2\n")
-    step = EtcdStep("3.5.26", "3.6.13", "v1.36.2", "v1.36.2", reversible=False)
-    fake.overview, fake.states = Overview("0.1.0", 1.0, Cluster("v1.35.6")), [operation("succeeded")]
-    fake.plan = Plan((operation(),), etcd_steps=(step,))
-    result = kfctl("apply", "-f", file, "-o", "json", input=answer)
-    sent = [document.decode(e.arguments, ApplyArguments, "") for e in fake.requests("StartPlan") if not e.dry_run]
-    assert [each.confirmed for each in sent] == [(str(step),)] * (answer == "y")
-    assert str(step) in result.stderr
+@pytest.mark.parametrize("yes", [False, True])
+def test_removals_are_listed_and_confirmed(cluster, file, yes):
+    path = complete_file(cluster, file)
+    assert cluster.kfctl("node label w1 disk=ssd").exit_code == 0
+    plan, requests = cluster.json("apply", "-f", path, "--dry-run"), calls.record(cluster, "StartPlan")
+    (removal,), (kept,) = plan["removals"], plan["kept"]
+    for answer in ("", "n\n"):
+        assert (cluster.kfctl("apply", "-f", path, input=answer).exit_code, sent(requests)) == (1, [])
+
+    result = cluster.kfctl("apply", "-f", path, "--yes") if yes else cluster.kfctl("apply", "-f", path, input="y\n")
+    assert (result.exit_code, "disk" in cluster.node("w1")["metadata"]["labels"]) == (0, False)
+    assert [(request.confirmed, request.yes) for request in sent(requests)] == [(() if yes else (removal,), yes)]
+    assert [result.output.count(f"  {line}\n") for line in (removal, kept)] == [1, 1]
 
 
-@pytest.mark.parametrize(
-    ("answer", "flags", "started"), [("", (), []), ("y\n", (), [("the password",)]), ("", ("--yes",), [()])]
-)
-def test_losses_are_listed_and_confirmed_without_confirming_drains(
-    kfctl: Kfctl, fake: FakeCoordinator, file: str, answer: str, flags: tuple[str, ...], started: list[object]
-) -> None:
-    fake.plan = Plan((operation(losses=(Loss("credentials", "the password"),)),))
-    fake.states = [operation("succeeded")]
-    result = kfctl("apply", "-f", file, *flags, input=answer)
-    sent = [document.decode(e.arguments, ApplyArguments, "") for e in fake.requests("StartPlan") if not e.dry_run]
-    assert ([each.confirmed for each in sent], result.exit_code) == (started, 0 if started else 1)
-    assert all(each.drain.confirmed == each.yes for each in sent)
-    assert (result.stdout + result.stderr).count("the password") == 1
+def test_steps_of_etcd_are_confirmed(simulate, file):
+    cluster = simulate(1, 0, **WITH_ETCD_STEP)
+    command = ("apply", "-f", file("kubernetesVersion: v1.35.6"), "-o", "json")
+    refused = cluster.kfctl(*command, input="n")
+    assert (refused.exit_code, calls.started(cluster)) == (1, [])
+    assert "etcd: 3.5.26 -> 3.6.13" in refused.stderr
+    assert cluster.kfctl(*command, input="y").exit_code == 0
+    assert settings(cluster).kubernetes_version == "v1.35.6"
 
 
-def test_a_plan_without_changes_says_what_it_keeps(kfctl: Kfctl, fake: FakeCoordinator, file: str) -> None:
-    fake.plan = Plan(kept=("hosts w1",))
-    result = kfctl("plan", "-f", file)
-    assert (result.exit_code, "hosts w1" in result.stdout) == (0, True)
-    assert json.loads(kfctl("plan", "-f", file, "-o", "json").stdout)["kept"] == ["hosts w1"]
+@pytest.mark.parametrize("yes", [False, True])
+def test_losses_are_listed_and_confirmed_without_confirming_drains(cluster, file, yes):
+    path, requests = file("etcdSnapshots: {retention: 1}"), calls.record(cluster, "StartPlan")
+    (loss,) = cluster.json("apply", "-f", path, "--dry-run")["operations"][0]["losses"]
+    assert (cluster.kfctl("apply", "-f", path, input="").exit_code, sent(requests)) == (1, [])
+
+    result = cluster.kfctl("apply", "-f", path, "--yes") if yes else cluster.kfctl("apply", "-f", path, input="y\n")
+    assert (result.exit_code, settings(cluster).etcd_snapshots.retention) == (0, 1)
+    (request,) = sent(requests)
+    assert (request.confirmed, request.drain.confirmed) == (() if yes else (loss["message"],), yes)
+    assert result.output.count(loss["message"]) == 1
+
+
+def test_a_plan_without_changes_says_what_it_keeps(cluster, file):
+    path = complete_file(cluster, file)
+    (kept,) = cluster.json("plan", "-f", path)["kept"]
+    result = cluster.kfctl("plan", "-f", path)
+    assert (result.exit_code, "w2" in kept, kept in result.stdout) == (0, True, True)

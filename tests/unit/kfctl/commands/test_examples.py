@@ -1,19 +1,17 @@
 """Rules that hold for every kfctl command: summaries, examples, shared flags and dry runs."""
 
-import json
 import pkgutil
 import shlex
-from pathlib import Path
 
 import click
 import pytest
 from kfctl import commands as kfctl_commands
 from kfctl.main import SECTIONS, cli
-from kubefort.model.reports.overview import Overview
+from kubefort.model.hosts.status import Check
 
 from pages import EXAMPLES, blocks, manual, root_context, walk
-from tests.support.kfctl.cli import COMMANDS, Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl import calls
+from tests.support.kfctl.cli import COMMANDS
 
 ROOT = root_context(cli, "kfctl")
 PRINTS_A_DOCUMENT = {"config print-defaults", "config schema", "kubeconfig", "completion"}
@@ -111,46 +109,45 @@ def test_every_option_has_a_help_sentence(path: str) -> None:
     assert [name for name, option in visible.items() if not (option.help or "").endswith(".")] == []
 
 
-def test_yes_is_accepted_by_a_command_that_does_not_prompt(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("token", "create", "--yes").exit_code == 0
-    assert len(fake.requests("CreateToken")) == 1
+def test_yes_is_accepted_by_a_command_that_does_not_prompt(cluster):
+    assert cluster.kfctl("token create --yes").exit_code == 0
+    assert len(cluster.json("token list")) == 1
 
 
-@pytest.mark.parametrize(
-    ("arguments", "fact"),
-    [
-        ("token create --role control-plane --ttl 2h", "control-plane token, valid for 2h"),
-        ("token delete abcdef", "would delete token abcdef"),
-        ("operator revoke admin@laptop", "would revoke admin@laptop"),
-        ("operation abort op-1", "would abort"),
-        ("operation pause op-1", "would pause"),
-        ("operation resume op-1", "would resume"),
-        ("bundle create v1.36.2 --image example.org/x:1", "would download Kubernetes v1.36.2 for amd64"),
-    ],
-)
-def test_dry_run_describes_the_change_without_making_it(
-    kfctl: Kfctl, fake: FakeCoordinator, arguments: str, fact: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dry_run_describes_the_change_without_making_it(cluster, tmp_path, monkeypatch):
+    def state():
+        return cluster.json("token list"), cluster.json("operator list"), cluster.operations
+
     monkeypatch.chdir(tmp_path)
-    fake.overview = Overview("1", 0.0, None, (), (operation("failed"),))
-    result = kfctl(*arguments.split(), "--dry-run")
-    assert (result.exit_code, fact in result.output) == (0, True), result.output
-    for name in ("CreateToken", "DeleteToken", "AbortOperation", "ResumeOperation"):
-        assert not fake.requests(name)
-    assert all(each.dry_run for each in fake.requests("RevokeOperator"))
+    token = cluster.json("token create")["token"][:6]
+    cluster.add_operator("alice", "admin")
+    cluster.join("w3", preflight=(Check("Swap", "error", "swap is on"),))
+    failed = cluster.finish("join").id
+    before, requests = state(), calls.record(cluster, "AbortOperation", "ResumeOperation")
+    for arguments, fact in (
+        ("token create --role control-plane --ttl 2h", "control-plane token, valid for 2h"),
+        (f"token delete {token}", f"would delete token {token}"),
+        ("operator revoke alice", "would revoke alice"),
+        (f"operation abort {failed}", "would abort"),
+        (f"operation pause {failed}", "would pause"),
+        (f"operation resume {failed}", "would resume"),
+        ("bundle create v1.36.2 --image example.org/x:1", "would download Kubernetes v1.36.2 for amd64"),
+    ):
+        result = cluster.kfctl(f"{arguments} --dry-run")
+        assert (result.exit_code, fact in result.output) == (0, True), result.output
+    assert (state(), requests) == (before, [])
     assert not list(tmp_path.glob("bundle-*"))
 
 
-@pytest.mark.parametrize("arguments", ["token delete zzzzzz", "operator revoke unknown", "operation abort none-9"])
-def test_dry_run_fails_for_an_unknown_name(kfctl: Kfctl, arguments: str) -> None:
-    result = kfctl(*arguments.split(), "--dry-run")
-    assert result.exit_code == 1
-    assert arguments.split()[-1] in result.stderr
+def test_dry_run_fails_for_an_unknown_name(cluster):
+    for arguments in ("token delete zzzzzz", "operator revoke unknown", "operation abort none-9"):
+        result = cluster.kfctl(f"{arguments} --dry-run")
+        assert result.exit_code == 1
+        assert arguments.split()[-1] in result.stderr
 
 
-@pytest.mark.parametrize("command", ["cordon", "uncordon", "drain", "remove"])
-def test_node_dry_run_is_planned_by_the_coordinator(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
-    fake.states = [operation("running")]
-    result = kfctl("node", command, "w1", "--dry-run", "-o", "json")
-    assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
-    assert json.loads(result.stdout)["phases"]
+def test_node_dry_run_is_planned_by_the_coordinator(cluster):
+    assert cluster.kfctl("node cordon w2").exit_code == 0
+    for command in ("cordon w1", "uncordon w2", "drain w1", "remove w1"):
+        assert cluster.json(f"node {command} --dry-run")["phases"]
+    assert calls.started(cluster) == ["cordon"]

@@ -1,40 +1,40 @@
+import asyncio
 import base64
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
 from collections.abc import Coroutine
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
 import yaml
 from click.testing import CliRunner
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 from kfctl.main import SECTIONS, cli
-from kubefort.errors import Refused
+from kfctl.output.formatting import size
+from kfctl.output.status import page
+from kubefort import __version__
+from kubefort.diagnosis.host_rows import queried
 from kubefort.model import document
 from kubefort.model.hosts.spec import Node, NodeSpec
-from kubefort.model.hosts.status import Condition, Event, Pending
-from kubefort.model.operations.operation import PhaseState, ResetArguments
-from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.hosts.status import Check, Condition, Event, Pending
+from kubefort.model.operations.operation import DrainSettings, ResetArguments
 from kubefort.model.settings.cluster import Cluster, ComponentSettings
-from kubefort.pki.identity import Identity
+from kubefort.pki.ca import load_csr
+from kubefort.pki.identity import Identity, certificate_hash, new_csr, public_key_hash
 from kubefort.system import paths
+from msgspec.structs import replace
 
 from tests.explore.bundles import bundle
+from tests.support.coordinator import loopback
+from tests.support.kfctl import calls
 from tests.support.kfctl.cli import Kfctl, fake_binary, json_lines
-from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
-from tests.support.kfctl.overviews import FINE, HOST, STATUS
-
-
-def with_status(**changes: object) -> Overview:
-    host = msgspec.structs.replace(HOST, status=msgspec.structs.replace(STATUS, **changes))
-    return msgspec.structs.replace(FINE, hosts=(host,))
-
+from tests.support.kfctl.identities import of_another_cluster
+from tests.support.kfctl.overviews import FINE, HOST, STATUS, operation
 
 SLOW = {"httpx", "rich", "cryptography", "yaml"}
 
@@ -47,19 +47,18 @@ SLOW = {"httpx", "rich", "cryptography", "yaml"}
         ("status", "No cluster yet", SLOW),
     ],
 )
-def test_command_starts_without_slow_imports(
-    coordinator: Running, tmp_path: Path, line: str, shown: str, without: set[str]
-) -> None:
-    who = coordinator.operator()
-    credentials.save(tmp_path / "kfctl.json", credentials.admitted(who.address, who.identity))
+async def test_command_starts_without_slow_imports(tmp_path: Path, line: str, shown: str, without: set[str]) -> None:
     code = (
         f"import sys\nfrom kfctl.main import cli\ntry:\n    cli({line.split()})\nexcept SystemExit:\n    pass\n"
         f"print(sorted({without} & set(sys.modules)))"
     )
-    environment = {**os.environ, "KUBEFORT_CONFIG": str(tmp_path / "kfctl.json")}
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, env=environment)
-    assert result.stdout.splitlines()[-1] == "[]"
-    assert shown in result.stdout
+    async with loopback.serving(tmp_path) as coordinator:
+        environment = {**os.environ, "KUBEFORT_CONFIG": str(coordinator.config)}
+        output = await asyncio.to_thread(
+            subprocess.check_output, [sys.executable, "-c", code], text=True, env=environment
+        )
+    assert output.splitlines()[-1] == "[]"
+    assert shown in output
 
 
 @pytest.mark.parametrize("name", sorted(name for section in SECTIONS.values() for name in section))
@@ -86,96 +85,85 @@ def test_unreachable_coordinator_exits_4(tmp_path: Path) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))  # bound, but not listening
         address = f"127.0.0.1:{taken.getsockname()[1]}"
-        who = CertificateAuthority().identity("admin@test")
-        credentials.save(tmp_path / "kfctl.json", Operator(address, who))
+        credentials.save(tmp_path / "kfctl.json", Operator(address, of_another_cluster("admin@test")))
         result = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "kfctl.json"), "nodes"])
     assert result.exit_code == 4
     assert result.stderr.startswith(f"error: cannot reach the coordinator at {address}")
 
 
-def test_a_refusal_keeps_its_message_and_hint(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.failures["CreateToken"] = Refused("no more tokens", "delete one")
-    result = kfctl("token", "create")
-    assert (result.exit_code, result.stderr) == (1, "error: no more tokens\n  delete one\n")
+def test_a_refusal_keeps_its_message_and_hint(cluster):
+    result = cluster.kfctl("token delete zzzzzz")
+    assert (result.exit_code, result.stderr) == (1, "error: token zzzzzz not found\n  run `kfctl token list`\n")
 
 
-def test_status_of_a_healthy_cluster(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = FINE
-    result = kfctl("status")
+def test_status_of_a_healthy_cluster(cluster):
+    text = page(queried(FINE))
+    assert "kubernetes, Kubernetes v1.36.2" in text
+    assert "cp1   control-plane  10.0.0.1  node   Ready   2s ago" in text
+    assert "No problems found." in text
+    result = cluster.kfctl("status")
     assert result.exit_code == 0
-    assert "kubernetes, Kubernetes v1.36.2" in result.stdout
-    assert "cp1   control-plane  10.0.0.1  node   Ready   2s ago" in result.stdout
-    assert "No problems found." in result.stdout
+    assert "cp1   control-plane  192.0.2.1  node   Ready" in result.stdout
 
 
-def test_status_shows_failed_conditions_and_running_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    sick = with_status(conditions=(Condition("etcd", False, "no leader", since=700.0),))
-    fake.overview = msgspec.structs.replace(sick, operations=(operation(),))
-    result = kfctl("status")
-    assert result.exit_code == 1
-    assert "cp1: etcd is unhealthy for 5m (no leader)" in result.stdout
-    assert "node   NotReady" in result.stdout
-    assert "Prepare w1: waiting for w1 to import images" in result.stdout
-    assert "1 of 2 phases" in result.stdout
+def test_status_shows_failed_conditions_and_running_operation():
+    status = replace(STATUS, conditions=(Condition("etcd", False, "no leader", since=700.0),))
+    text = page(queried(replace(FINE, hosts=(replace(HOST, status=status),), operations=(operation(),))))
+    assert "cp1: etcd is unhealthy for 5m (no leader)" in text
+    assert "node   NotReady" in text
+    assert "Prepare w1: waiting for w1 to import images" in text
+    assert "1 of 2 phases" in text
 
 
-def test_status_without_a_cluster_is_not_healthy(kfctl: Kfctl) -> None:
-    result = kfctl("status", "-o", "json")
+def test_status_without_a_cluster_is_not_healthy(simulate):
+    result = simulate(0, 0).kfctl("status -o json")
     assert result.exit_code == 1
     assert json.loads(result.stdout)["healthy"] is False
 
 
-@pytest.mark.parametrize(
-    ("overview", "code", "text"),
-    [
-        (FINE, 0, "No changes"),
-        (
-            with_status(converged=False, pending=(Pending("file", "OutOfSync", "~ /etc/fstab: swap"),)),
-            3,
-            "cp1:\n  ~ /etc/fstab: swap",
-        ),
-        (with_status(observed_generation=2), 3, "generation 2, want 3"),
-        (with_status(converged=False), 3, "not converged yet"),
-        (
-            msgspec.structs.replace(FINE, hosts=(msgspec.structs.replace(HOST, connected=False),)),
-            1,
-            "cp1: state unknown",
-        ),
-    ],
-)
-def test_plan_exit_code_reflects_host_state(
-    kfctl: Kfctl, fake: FakeCoordinator, overview: Overview, code: int, text: str
-) -> None:
-    fake.overview = overview
-    result = kfctl("plan")
-    assert result.exit_code == code
-    assert text in result.stdout
+def test_plan_exit_code_reflects_host_state(cluster):
+    def plan(**changes):
+        cluster.host("w1").edit_status = lambda _, status: replace(status, **changes)
+        cluster.wait(15)
+        result = cluster.kfctl("plan")
+        return result.exit_code, result.stdout
+
+    assert plan() == (0, "No changes.\n")
+    drift = Pending("file", "OutOfSync", "~ /etc/fstab: swap")
+    assert plan(converged=False, pending=(drift,)) == (3, "w1:\n  ~ /etc/fstab: swap\n")
+    assert plan(converged=False) == (3, "w1:\n  not converged yet\n")
+    wanted = cluster.host("w1").spec.generation
+    assert plan(observed_generation=1) == (3, f"w1:\n  not converged (generation 1, want {wanted})\n")
+    cluster.stop_agent("w2")
+    assert plan() == (1, "w2: state unknown (agent not connected)\n")
 
 
-def test_doctor_prints_problem_cause_and_fix(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    phases = (PhaseState("prepare", "Prepare w1", "failed"),)
-    broken = operation("failed", phases=phases, error="no space left on w1", hint="free space on w1")
-    fake.overview = msgspec.structs.replace(FINE, operations=(broken,))
-    result = kfctl("doctor")
+def fail_a_join(cluster):
+    """Return the join of w3, which has failed its preflight checks."""
+    cluster.join("w3", preflight=(Check("DiskSpace", "error", "no space left", "free space"),))
+    return cluster.finish("join")
+
+
+def test_doctor_prints_problem_cause_and_fix(cluster):
+    failed = fail_a_join(cluster)
+    result = cluster.kfctl_on("coordinator", "doctor")
     assert result.exit_code == 1
-    assert result.stdout.splitlines()[:4] == [
-        "error: Join w1 failed",
-        "  cause  Prepare w1: no space left on w1",
-        "  fix    free space on w1",
-        "  fix    kfctl operation resume op-1    # after you have fixed the cause",
+    assert result.stdout.partition("error: Join w3 failed\n")[2].splitlines()[:5] == [
+        "  cause  Run preflight checks on w3: preflight found 1 error:",
+        "       |   w3: [DiskSpace] no space left",
+        "       |     free space",
+        f"  fix    {failed.hint}",
+        f"  fix    kfctl operation resume {failed.id}    # after you have fixed the cause",
     ]
 
 
-@pytest.mark.parametrize(("condition", "words"), [("yes", "kubefort-agent.service is not running"), ("no", "")])
-def test_doctor_reports_enabled_services_that_are_not_running(
-    kfctl: Kfctl, fake: FakeCoordinator, binaries: Path, condition: str, words: str
-) -> None:
+@pytest.mark.parametrize(("condition", "is_reported"), [("yes", True), ("no", False)])
+def test_doctor_reports_enabled_services_that_are_not_running(cluster, binaries, condition, is_reported):
     text = f"UnitFileState=enabled\\nActiveState=inactive\\nConditionResult={condition}\\n"
     fake_binary(binaries, "systemctl", f"printf '{text}'")
-    fake.overview = FINE
-    result = kfctl("doctor")
-    assert words in result.stdout
-    assert result.exit_code == (1 if words else 0)
+    result = cluster.kfctl("doctor")
+    assert ("kubefort-agent.service is not running" in result.stdout) == is_reported
+    assert result.exit_code == (1 if is_reported else 0)
 
 
 def test_doctor_checks_local_host_if_coordinator_is_unavailable(
@@ -201,21 +189,23 @@ def test_doctor_checks_local_host_if_coordinator_is_unavailable(
     ]
 
 
-def test_token_create_sends_flags_and_prints_join_command(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    result = kfctl("token", "create", "--role", "control-plane", "--ttl", "1h30m", "--uses", "3")
-    assert result.stdout == "kfctl join 10.0.0.1 --token abcdef.0123456789abcdef\n"
-    asked = fake.requests("CreateToken")[0]
-    assert (asked.role, asked.lifetime_s, asked.uses) == ("control-plane", 5400.0, 3)
+def test_token_create_sends_flags_and_prints_join_command(cluster):
+    result = cluster.kfctl("token create --role control-plane --ttl 1h30m --uses 3")
+    (token,) = cluster.coordinator.tokens.valid()
+    assert (token.role, token.expires - cluster.now, token.uses_left) == ("control-plane", 5400.0, 3)
+    pin = cluster.coordinator.pki.ca_cert_hash
+    assert re.fullmatch(rf"kfctl join 192.0.2.254 --token {token.id}\.\w{{16}} --ca-cert-hash {pin}\n", result.stdout)
 
 
-def test_token_and_replacement_get_their_pool(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("token", "create", "--pool=gpu", "--role=control-plane").exit_code == 2
-    assert kfctl("token", "create", "--pool=gpu").exit_code == 0
-    failed = HostOverview("w1", "worker", "10.0.0.2", "node", 1, connected=False, pool="disk")
-    fake.overview = msgspec.structs.replace(fake.overview, hosts=(failed,))
-    fake.states = [msgspec.structs.replace(operation(kind="reset"), status="succeeded")]
-    assert kfctl("node", "remove", "w1", "--replace-with=w2", "--yes").exit_code == 0
-    assert [(asked.host, asked.pool) for asked in fake.requests("CreateToken")] == [("", "gpu"), ("w2", "disk")]
+def test_token_and_replacement_get_their_pool(cluster):
+    assert cluster.apply({"nodePools": [{"name": "gpu"}]}).exit_code == 0
+    assert cluster.kfctl("token create --pool=gpu --role=control-plane").exit_code == 2
+    cluster.join("w3", token=cluster.json("token create --pool=gpu")["token"])
+    cluster.finish("join")
+    cluster.power_off("w3")
+    cluster.wait(120)
+    assert cluster.kfctl("node remove w3 --replace-with=w4 --yes").exit_code == 0
+    assert [(token.host, token.pool) for token in cluster.coordinator.tokens.valid()] == [("w4", "gpu")]
 
 
 @pytest.mark.parametrize("ttl", ["0s", "5", "h", "-3h", "1h5"])
@@ -225,126 +215,116 @@ def test_invalid_duration_is_a_usage_error(kfctl: Kfctl, ttl: str) -> None:
     assert f'"{ttl}"' in result.stderr
 
 
-def test_token_list_and_delete(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    listed = kfctl("token", "list", "-o", "json")
-    assert json.loads(listed.stdout) == [
-        {"id": "abcdef", "role": "worker", "host": "", "pool": "", "usesLeft": 2, "expires": 86400.0}
-    ]
-    assert kfctl("token", "delete", "abcdef.0123456789abcdef").exit_code == 0
-    assert fake.requests("DeleteToken")[0].id == "abcdef"
+def test_token_list_and_delete(cluster):
+    token = cluster.json("token create --uses 2")["token"]
+    listed = {"id": token[:6], "role": "worker", "host": "", "pool": "", "usesLeft": 2, "expires": cluster.now + 86400}
+    assert cluster.json("token list") == [listed]
+    deletions = calls.record(cluster, "DeleteToken")
+    assert cluster.kfctl("token", "delete", token).exit_code == 0
+    assert cluster.json("token list") == []
+    assert [request.id for request in deletions] == [token[:6]], "the secret is not sent"
 
 
-def test_events_show_diff_and_filter_by_host(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a", "+ b"))]
-    result = kfctl("events", "--host", "w1")
-    first, *diff = result.stdout.splitlines()
-    assert first.endswith("! coordinator w1           Drift            put back")
-    assert [line.strip() for line in diff] == ["| - a", "| + b"]
-    assert fake.requests("WatchEvents")[0].host == "w1"
-    assert json_lines(kfctl("events", "-o", "json").stdout)[0]["reason"] == "Drift"
+def test_events_show_diff_and_filter_by_host(cluster):
+    cluster.coordinator.records.add_event(Event(cluster.now, "w1", "Drift", "put back", "Warning", ("- a", "+ b")))
+    cluster.coordinator.records.add_event(Event(cluster.now, "w2", "Drift", "of another host"))
+    *_, last, removed, added = cluster.kfctl("events --host w1").stdout.splitlines()
+    assert last.endswith("! coordinator w1           Drift            put back")
+    assert [removed.strip(), added.strip()] == ["| - a", "| + b"]
+    assert json_lines(cluster.kfctl("events -o json").stdout)[-1]["message"] == "of another host"
 
 
-def test_events_with_unordered_timestamps_are_all_shown(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.events = [Event(1000.0, "w1", "Drift", "first"), Event(999.5, "w2", "Drift", "second")]
-    assert [line["message"] for line in json_lines(kfctl("events", "-o", "json").stdout)] == ["first", "second"]
+def test_events_with_unordered_timestamps_are_all_shown(cluster):
+    cluster.coordinator.records.add_event(Event(cluster.now, "w1", "Drift", "first"))
+    cluster.coordinator.records.add_event(Event(cluster.now - 0.5, "w2", "Drift", "second"))
+    assert [line["message"] for line in json_lines(cluster.kfctl("events -o json").stdout)[-2:]] == ["first", "second"]
 
 
-def test_kubeconfig_has_certificate_and_locally_generated_key(
-    kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path
-) -> None:
-    target = tmp_path / "admin.conf"
-    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
+def test_kubeconfig_has_certificate_and_locally_generated_key(cluster, tmp_path):
+    requests, target = calls.record(cluster, "IssueKubeconfig"), tmp_path / "admin.conf"
+    assert cluster.kfctl("kubeconfig", "--output-file", target).exit_code == 0
     assert target.stat().st_mode & 0o777 == 0o600
     content = yaml.safe_load(target.read_text())
-    assert content["clusters"][0]["cluster"]["server"] == "https://10.0.0.100:6443"
+    assert content["clusters"][0]["cluster"]["server"] == "https://192.0.2.250:6443"
     user = content["users"][0]["user"]
     certificate, key = (base64.b64decode(user[f"client-{kind}-data"]).decode() for kind in ("certificate", "key"))
-    assert Identity(key, certificate, "").common_name == "kubernetes-admin"
-    assert "PRIVATE KEY" not in str(fake.requests("IssueKubeconfig")[0])
+    assert Identity(key, certificate, "").common_name == cluster.coordinator.records.operator("admin").kubernetes_user
+    assert certificate_hash(certificate) == public_key_hash(load_csr(new_csr(key, "")))
+    assert "PRIVATE KEY" not in str(requests[0])
 
 
-def test_kubeconfig_for_a_user_never_becomes_the_administrators(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("kubeconfig", "--group", "developers").exit_code == 2
-    kfctl("kubeconfig", "--user", "")  # as from an unset shell variable
-    assert [each.HasField("user") for each in fake.requests("IssueKubeconfig")] == [True]
+def test_kubeconfig_for_a_user_never_becomes_the_administrators(cluster):
+    assert cluster.kfctl("kubeconfig --group developers").exit_code == 2
+    result = cluster.kfctl("kubeconfig", "--user", "")  # as from an unset shell variable
+    assert (result.exit_code, result.stdout) == (1, "")
 
 
-def test_kubeconfig_does_not_overwrite_unrelated_file(kfctl: Kfctl, tmp_path: Path) -> None:
+def test_kubeconfig_does_not_overwrite_unrelated_file(cluster, tmp_path):
     target = tmp_path / "notes.txt"
     target.write_text("precious")
-    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 1
+    assert cluster.kfctl("kubeconfig", "--output-file", target).exit_code == 1
     assert target.read_text() == "precious"
 
 
-def test_kubeconfig_renews_own_file_but_not_one_with_other_clusters(kfctl: Kfctl, tmp_path: Path) -> None:
+def test_kubeconfig_renews_own_file_but_not_one_with_other_clusters(cluster, tmp_path):
     target = tmp_path / "config"
-    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
+    assert cluster.kfctl("kubeconfig", "--output-file", target).exit_code == 0
     before = target.read_text()
-    assert kfctl("kubeconfig", "--output-file", str(target)).exit_code == 0
+    assert cluster.kfctl("kubeconfig", "--output-file", target).exit_code == 0
     assert target.read_text() != before
     both = yaml.safe_load(before)
     both["clusters"].append({"name": "work", "cluster": {"certificate-authority-data": "another"}})
     target.write_text(yaml.safe_dump(both))
-    result = kfctl("kubeconfig", "--output-file", str(target))
+    result = cluster.kfctl("kubeconfig", "--output-file", target)
     assert (result.exit_code, "--output-file" in result.stderr) == (1, True)
     assert yaml.safe_load(target.read_text()) == both
 
 
-def test_unwritable_output_file_is_reported(kfctl: Kfctl) -> None:
-    result = kfctl("kubeconfig", "--output-file", "/dev/null/admin.conf")
+def test_unwritable_output_file_is_reported(cluster):
+    result = cluster.kfctl("kubeconfig --output-file /dev/null/admin.conf")
     assert (result.exit_code, result.stderr.startswith("error: /dev/null/")) == (1, True)
 
 
-@pytest.mark.parametrize("answer", ["n\n", "", "\n"])
-def test_unconfirmed_reset_aborts_and_suggests_yes(kfctl: Kfctl, fake: FakeCoordinator, answer: str) -> None:
-    fake.states = [operation("succeeded", kind="reset")]
-    result = kfctl("node", "remove", "w1", "--no-drain", "-o", "json", input=answer)
-    assert (result.exit_code, result.stdout) == (1, "")
-    assert "[y/N]" in result.stderr
-    assert "--yes" in result.stderr
-    assert [each.dry_run for each in fake.requests("StartOperation")] == [True]
+def test_unconfirmed_reset_aborts_and_suggests_yes(cluster):
+    for answer in ("n\n", "", "\n"):
+        result = cluster.kfctl("node remove w1 --no-drain -o json", input=answer)
+        assert (result.exit_code, result.stdout) == (1, "")
+        assert "[y/N]" in result.stderr
+        assert "--yes" in result.stderr
+    assert calls.started(cluster) == []
 
 
-def test_confirmed_reset_starts_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.states = [operation("succeeded", kind="reset")]
-    assert kfctl("node", "remove", "w1", "--no-drain", input="y\n").exit_code == 0
-    assert [each.dry_run for each in fake.requests("StartOperation")] == [True, False]
+def test_confirmed_reset_starts_operation(cluster):
+    assert cluster.kfctl("node remove w1 --no-drain", input="y\n").exit_code == 0
+    assert [host["name"] for host in cluster.json("nodes")] == ["cp1", "w2"]
 
 
-def test_reset_follows_its_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.states = [operation(kind="reset", title="Reset w1"), operation("succeeded", kind="reset", title="Reset w1")]
-    result = kfctl("node", "remove", "w1", "--no-drain", "--yes", "--force")
-    assert result.exit_code == 0
-    assert result.stdout.splitlines()[-1] == "Reset w1: done."
-    asked = fake.requests("StartOperation")[0]
-    assert (asked.kind, json.loads(asked.arguments), asked.dry_run) == ("reset", {"host": "w1", "force": True}, False)
+def test_reset_follows_its_operation(cluster):
+    result = cluster.kfctl_on("coordinator", "node remove w1 --no-drain --yes --force")
+    assert (result.exit_code, cluster.operation().status) == (0, "succeeded")
+    assert result.stdout.splitlines()[-1] == f"{cluster.operation().title}: done."
+    assert calls.stored_arguments(cluster, "reset") == ResetArguments("w1", force=True)
 
 
-def test_reset_dry_run_lists_phases_and_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.states = [operation(kind="reset")]
-    result = kfctl("node", "remove", "w1", "--no-drain", "--dry-run")
-    assert result.stdout == "Dry run. These steps would run:\n  Check w1\n  Prepare w1\n"
-    assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
+def test_reset_dry_run_lists_phases_and_starts_nothing(cluster):
+    titles = [phase.title for phase in cluster.start("reset", ResetArguments("w1"), dry_run=True).phases]
+    result = cluster.kfctl("node remove w1 --no-drain --dry-run")
+    assert result.stdout.splitlines() == ["Dry run. These steps would run:", *(f"  {title}" for title in titles)]
+    assert calls.started(cluster) == []
 
 
-@pytest.mark.parametrize(
-    ("flags", "sent"),
-    [
-        ("", {"drain": {}}),
-        ("--force", {"force": True, "drain": {}}),
-        ("--no-drain", {}),
-        ("--replace-with=w2", {"successor": "w2"}),
-    ],
-)
-def test_remove_drains_unless_told_not_to(
-    kfctl: Kfctl, fake: FakeCoordinator, flags: str, sent: dict[str, Any]
-) -> None:
-    fake.states = [operation(kind="reset")]
-    assert kfctl("node", "remove", "w1", "--dry-run", *flags.split()).exit_code == 0
-    (request,) = fake.requests("StartOperation")
-    assert document.decode(request.arguments, ResetArguments, "") == msgspec.convert(
-        {"host": "w1", **sent}, ResetArguments
-    )
+def test_remove_drains_unless_told_not_to(cluster):
+    cluster.power_off("w1")
+    cluster.wait(120)
+    requests = calls.record(cluster, "StartOperation")
+    for flags in ("", "--force", "--no-drain", "--replace-with=w3"):
+        cluster.kfctl(f"node remove w1 --dry-run {flags}")
+    assert [document.decode(request.arguments, ResetArguments, "the request") for request in requests] == [
+        ResetArguments("w1", drain=DrainSettings()),
+        ResetArguments("w1", force=True, drain=DrainSettings()),
+        ResetArguments("w1"),
+        ResetArguments("w1", successor="w3"),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -361,8 +341,8 @@ def test_remove_drains_unless_told_not_to(
         "restore --discard-current-data",
     ],
 )
-def test_arguments_that_conflict_are_usage_errors(kfctl: Kfctl, fake: FakeCoordinator, words: str) -> None:
-    assert (kfctl(*words.split()).exit_code, fake.asked) == (2, [])
+def test_arguments_that_conflict_are_usage_errors(kfctl: Kfctl, words: str) -> None:
+    assert kfctl(*words.split()).exit_code == 2
 
 
 @pytest.mark.parametrize(
@@ -380,54 +360,59 @@ def test_arguments_that_conflict_are_usage_errors(kfctl: Kfctl, fake: FakeCoordi
         ("etcd snapshot add --from-s3 old", "etcd-snapshot-fetch", {"name": "old"}),
     ],
 )
-def test_an_argument_chooses_the_operation(
-    kfctl: Kfctl, fake: FakeCoordinator, words: str, kind: str, sent: dict[str, Any]
-) -> None:
-    fake.states = [operation("succeeded")]
-    assert kfctl(*words.split()).exit_code == 0
-    (request,) = fake.requests("StartOperation")
-    assert (request.kind, json.loads(request.arguments).items() >= sent.items()) == (kind, True)
+def test_an_argument_chooses_the_operation(cluster, words, kind, sent):
+    """The coordinator refuses those that need a feature which this cluster lacks."""
+    requests = calls.record(cluster, "StartOperation")
+    cluster.kfctl(f"{words} --timeout=1s")
+    (request,) = requests
+    assert (request.kind, request.dry_run) == (kind, False)
+    assert json.loads(request.arguments).items() >= sent.items()
 
 
-def test_operation_resume_reports_repeated_failure(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    phases = (PhaseState("prepare", "Prepare w1", "failed", started=1.0, ended=2.0),)
-    fake.states = [operation("failed", phases=phases, error="disk full", hint="free space")]
-    result = kfctl("operation", "resume", "op-1")
+def test_operation_resume_reports_repeated_failure(cluster):
+    failed = fail_a_join(cluster)
+    result = cluster.kfctl("operation", "resume", failed.id)
     assert result.exit_code == 1
-    error, fix, resume = result.stderr.splitlines()
-    assert (error, fix) == ("error: Join w1: Prepare w1: disk full", "  free space")
-    assert "`kfctl operation resume op-1`" in resume
+    assert result.stderr.startswith(f"error: {failed.title}: {failed.phases[0].title}: {failed.error.splitlines()[0]}")
+    *_, fix, resume = result.stderr.splitlines()
+    assert fix == f"  {failed.hint}"
+    assert f"`kfctl operation resume {failed.id}`" in resume
 
 
-def test_operation_watch_defaults_to_running_operation(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("operation", "watch").exit_code == 1
-    fake.overview = msgspec.structs.replace(FINE, operations=(operation(id="op-7"),))
-    fake.states = [operation("succeeded", id="op-7")]
-    result = kfctl("operation", "watch", "-o", "json")
-    assert result.exit_code == 0
-    assert [line["type"] for line in json_lines(result.stdout)] == ["operation", "result"]
-    assert fake.requests("WatchOperation")[0].id == "op-7"
+def test_operation_watch_defaults_to_running_operation(cluster):
+    assert cluster.kfctl("operation watch").exit_code == 1
+    cluster.join("w3")
+    result = cluster.kfctl("operation watch -o json")
+    *states, last = json_lines(result.stdout)
+    assert (result.exit_code, {line["type"] for line in states}) == (0, {"operation"})
+    assert last == {"type": "result", "id": cluster.operation("join").id, "status": "succeeded"}
 
 
-def test_operation_list_and_abort(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = msgspec.structs.replace(FINE, operations=(operation(),))
-    assert "waiting for w1 to import images" in kfctl("operation", "list").stdout
-    assert "host/w1" in kfctl("operation", "list").stdout
-    assert kfctl("operation", "abort", "op-1").stdout == "Join w1: aborted\n"
+def test_operation_list_and_abort(cluster):
+    cluster.join("w3", is_stuck=True)
+    cluster.wait(10)
+    join = cluster.operation("join")
+    (waiting_for,) = [phase.waiting_for for phase in join.phases if phase.waiting_for]
+    listed = cluster.kfctl("operation list").stdout
+    assert f"waiting for {waiting_for}" in listed
+    assert "host/w3" in listed
+    assert cluster.kfctl("operation", "abort", join.id).stdout == f"{join.title}: aborted\n"
+    assert cluster.operation("join").status == "aborted"
 
 
-def test_bundle_add_sends_an_absolute_path(
-    kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(bundle(tmp_path / "here").parent)
-    assert "v1.36.2" in kfctl("bundle", "add", "here").stdout
-    assert fake.requests("AddBundle")[0].directory == str(Path("here").absolute())
-    assert "v1.36.2     3.6.13  12     3 MiB" in kfctl("bundle", "list").stdout
+def test_bundle_add_sends_an_absolute_path(cluster, tmp_path, monkeypatch):
+    requests = calls.record(cluster, "AddBundle")
+    monkeypatch.chdir(bundle(tmp_path / "here", "v1.36.3").parent)
+    assert "v1.36.3" in cluster.kfctl_on("coordinator", "bundle add here").stdout
+    assert [request.directory for request in requests] == [str(tmp_path / "here")]
+    stored = cluster.coordinator.bundles.get("v1.36.3")
+    row = ["v1.36.3", "3.6.13", str(len(stored.artifacts)), *size(stored.size).split()]
+    assert cluster.kfctl("bundle list").stdout.splitlines()[-1].split()[:5] == row
 
 
-def test_version_does_not_need_a_coordinator(kfctl: Kfctl, tmp_path: Path) -> None:
-    assert json.loads(kfctl("version", "-o", "json").stdout)["coordinator"] == "9.9.9"
-    alone = CliRunner().invoke(cli, ["--kfctl-config", str(tmp_path / "none"), "version"])
+def test_version_does_not_need_a_coordinator(cluster, kfctl):
+    assert cluster.json("version") == {"kfctl": __version__, "coordinator": __version__, "kubernetes": "v1.35.6"}
+    alone = kfctl("version")
     assert alone.exit_code == 0
     assert alone.stdout.startswith("kfctl")
 

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
-from kfctl.actions.upgrades import bundles
+from kfctl.actions.upgrades.upgrade_target import newer_releases
 from kfctl.bundle import patches
 from kfctl.bundle.patches import Patches
 from kfctl.cli.source_options import Sources
@@ -17,16 +18,17 @@ from kfctl.local import this_host
 from kubefort.config import loader
 from kubefort.errors import InvalidInput
 from kubefort.model import document
-from kubefort.model.operations.operation import EtcdStep, Plan
+from kubefort.model.operations.operation import EtcdStep, UpgradeArguments
 from kubefort.model.releases.bundle import MANIFEST, Manifest
-from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import DEFAULT, NEWEST, OLDEST, PATCHES, pinned
 from msgspec.structs import replace
 
+from tests.support.kfctl import calls
+from tests.support.kfctl.bundles import replace_downloads
 from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.support.servers.registry import Reply, Request, Server, serving
+from tests.support.signing import key_pair
 
 OFFLINE = "--binaries-url=http://127.0.0.1:9"
 HEADER = "apiVersion: kubefort.dev/v1\nkind: Cluster\n"
@@ -60,28 +62,24 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
         yield found
 
 
-@pytest.fixture(autouse=True)
-def downloaded(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Act as root on the coordinator's host of a v1.34.3 cluster, and return the versions that kfctl downloads."""
-    hosts = (HostOverview("cp1", "control-plane", "10.0.0.1", "node", 1, True, kubernetes_version="v1.34.3"),)
-    fake.overview, fake.versions = Overview("9.9.9", 1000.0, Cluster("v1.34.3"), hosts), ["v1.34.3", "v1.35.1"]
-    fake.states = [operation("succeeded", kind="upgrade")]
-    fake.plan = Plan(tuple(fake.states))
-    found: list[str] = []
-
-    def download(cluster: Cluster, *_: object, **__: object) -> Path:
-        found.append(cluster.kubernetes_version)
-        bundle(tmp_path, cluster.kubernetes_version)
-        return tmp_path
-
-    monkeypatch.setattr(bundles, "download", download)
+@pytest.fixture
+def cluster(simulate, monkeypatch):
+    """Return a cluster of v1.34.3 with a bundle of v1.35.1."""
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    monkeypatch.setattr("kubefort.system.paths.COORDINATOR", tmp_path)
-    return found
+    return simulate(1, 0, releases=dict.fromkeys(("v1.34.3", "v1.35.1"), "3.6.13"), kubernetes_version="v1.34.3")
 
 
-def requested(fake: FakeCoordinator) -> list[str]:
-    requests = (*fake.requests("StartOperation"), *fake.requests("StartPlan"))
+def upgrade(cluster, line):
+    return cluster.kfctl_on("coordinator", f"upgrade {line}")
+
+
+def change_settings(cluster, **changes):
+    records = cluster.coordinator.records
+    record = records.require_cluster()
+    records.put_cluster(replace(record, cluster=replace(record.cluster, **changes)))
+
+
+def requested(requests) -> list[str]:
     return [*dict.fromkeys(json.loads(each.arguments)["version"] for each in requests)]  # a dry run comes first
 
 
@@ -153,7 +151,7 @@ def test_bundle_create(kfctl: Kfctl, site: Site, tmp_path: Path) -> None:
         assert json.loads(result.stdout)["directory"] == expected
 
 
-def test_init(kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_init(kfctl: Kfctl, site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def address(*_: object, **__: object) -> str:
         return "10.0.0.1"
 
@@ -162,7 +160,6 @@ def test_init(kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, m
         return str(json.loads(result.stdout.splitlines()[-1])["cluster"]["kubernetesVersion"])
 
     monkeypatch.setattr(this_host, "advertise_address", address)
-    fake.overview, fake.versions = Overview("9.9.9", 1000.0), []
     (file := tmp_path / "cluster.yaml").write_text(f"{HEADER}kubernetesVersion: 1.30\n")
     assert version("--kubernetes-version=1.36", bundle(tmp_path, "v1.36.4"), site.flag) == "v1.36.4"
     assert site.server.requests == []
@@ -173,77 +170,74 @@ def test_init(kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, m
     assert version(f"--config={file}", "--kubernetes-version=v1.35", "--binaries-url=http://dl.invalid") == "v1.35.90"
 
 
-def test_upgrade_downloads_the_newest_patch_of_each_minor_version(
-    kfctl: Kfctl, site: Site, fake: FakeCoordinator, downloaded: list[str]
-) -> None:
-    planned = kfctl("upgrade", "plan", "1.37", "--multi-minor", site.flag)
-    assert (planned.exit_code, downloaded, requested(fake)) == (3, [], [])
+def test_upgrade_downloads_the_newest_patch_of_each_minor_version(site, cluster):
+    downloads = replace_downloads(cluster)
+    planned = upgrade(cluster, f"plan 1.37 --multi-minor {site.flag}")
+    assert (planned.exit_code, downloads, calls.started(cluster)) == (3, [], [])
     assert "Download Kubernetes v1.36.90" in planned.stdout
     assert "kfctl upgrade apply v1.37.90 --multi-minor" in planned.stdout
-    applied = kfctl("upgrade", "apply", "1.37", "--multi-minor", site.flag)
+    applied = upgrade(cluster, f"apply 1.37 --multi-minor {site.flag}")
     assert applied.exit_code == 0, applied.stderr
-    assert (downloaded, requested(fake)) == (["v1.35.90", "v1.36.90", "v1.37.90"], ["v1.37.90"])
-    assert len(fake.requests("AddBundle")) == 3
+    steps = ["v1.35.90", "v1.36.90", "v1.37.90"]
+    assert [settings.kubernetes_version for settings, _ in downloads] == steps
+    assert [calls.stored_arguments(cluster, state.id).version for state in cluster.operations[1:]] == steps
 
 
-@pytest.mark.parametrize("keys", [(), ("key",)])
-def test_upgrade_downloads_the_bundle_of_an_etcd_step_unless_it_must_be_signed(
-    kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keys: tuple[str, ...]
-) -> None:
-    found: list[tuple[str, object]] = []
-
-    def download(cluster: Cluster, *_: object, etcd: str | None = None, **__: object) -> Path:
-        found.append((cluster.kubernetes_version, etcd or ""))
-        bundle(tmp_path, cluster.kubernetes_version)
-        return tmp_path
-
-    monkeypatch.setattr(bundles, "download", download)
-    fake.overview = replace(fake.overview, cluster=Cluster("v1.34.3", trusted_keys=keys))
-    fake.etcd_versions = {"v1.34.3": "3.5.16"}
-    step = EtcdStep("3.5.16", "3.5.35", "v1.34.13", "v1.35.1", reversible=True, missing=True)
-    final = EtcdStep("3.5.35", "3.6.5", "v1.35.1", "v1.35.1", reversible=False)
-    fake.plan = replace(fake.plan, etcd_steps=(step, final))
-    planned = kfctl("upgrade", "plan", "v1.35.1")
-    assert (planned.exit_code, found) == (3, [])
+def test_upgrade_downloads_the_bundle_of_an_etcd_step_unless_it_must_be_signed(simulate, tmp_path):
+    cluster = simulate(1, 0, releases={"v1.34.3": "3.5.16", "v1.35.1": "3.6.13"}, kubernetes_version="v1.34.3")
+    downloads = replace_downloads(cluster)
+    planned = upgrade(cluster, "plan v1.35.1")
+    step, final = (
+        msgspec.convert(step, EtcdStep)
+        for step in json.loads(upgrade(cluster, "plan v1.35.1 -o json").stdout)["etcdSteps"]
+    )
+    assert (planned.exit_code, downloads, step.missing) == (3, [], True)
     assert str(step) in planned.output
     assert str(final) in planned.output
-    assert kfctl("upgrade", "apply", "v1.35.1", "--yes").exit_code == 0
-    assert found == ([] if keys else [("v1.34.13", "3.5.35")])
-    assert len(fake.requests("AddBundle")) == len(found)
+
+    change_settings(cluster, trusted_keys=(key_pair(tmp_path / "key"),))
+    assert (upgrade(cluster, "apply v1.35.1 --yes").exit_code, downloads) == (1, [])
+    change_settings(cluster, trusted_keys=())
+    assert upgrade(cluster, "apply v1.35.1 --yes").exit_code == 0
+    assert [(settings.kubernetes_version, etcd) for settings, etcd in downloads] == [(step.bundle, step.new)]
+    assert calls.started(cluster) == ["upgrade-component", "upgrade"]
 
 
-@pytest.mark.parametrize("command", ["apply", "plan"])
 @pytest.mark.parametrize("why", ["offline", "signed", "unfinished"])
-def test_upgrade_uses_the_bundle_at_hand(
-    kfctl: Kfctl, site: Site, fake: FakeCoordinator, downloaded: list[str], command: str, why: str
-) -> None:
-    cluster = Cluster("v1.34.3", trusted_keys=("key",) if why == "signed" else ())
-    fake.overview = replace(fake.overview, cluster=cluster, upgrading_to="v1.35.1" if why == "unfinished" else "")
-    kfctl("upgrade", command, "v1.35", OFFLINE if why == "offline" else site.flag)
-    assert (requested(fake), downloaded, site.server.requests) == (["v1.35.1"], [], [])
+def test_upgrade_uses_the_bundle_at_hand(site, cluster, tmp_path, why):
+    if why == "signed":
+        change_settings(cluster, trusted_keys=(key_pair(tmp_path / "key"),))
+    if why == "unfinished":
+        cluster.start("upgrade", UpgradeArguments("v1.35.1"))
+        cluster.wait_until(lambda: cluster.coordinator.records.require_cluster().upgrade)
+        cluster.abort()
+    downloads = replace_downloads(cluster)
+    for command in ("plan v1.35", "apply v1.35 --timeout=1s"):
+        requests = calls.record(cluster, "StartOperation", "StartPlan")
+        upgrade(cluster, f"{command} {OFFLINE if why == 'offline' else site.flag}")
+        assert (requested(requests), downloads, site.server.requests) == (["v1.35.1"], [], [])
 
 
 @pytest.mark.parametrize("words", ["apply v1.35", "apply v1.35 --dry-run", "apply --component etcd v1.35 -y"])
-def test_a_command_with_a_bundle_stays_offline(
-    kfctl: Kfctl, site: Site, fake: FakeCoordinator, tmp_path: Path, words: str
-) -> None:
-    flags = (site.flag,) if words.startswith("apply") else ()
-    assert kfctl("upgrade", *words.split(), bundle(tmp_path, "v1.35.1"), *flags).exit_code == 0
-    assert (requested(fake), site.server.requests) == (["v1.35.1"], [])
+def test_a_command_with_a_bundle_stays_offline(site, cluster, words):
+    directory = cluster.add_bundle("v1.35.2", etcd="3.6.14")
+    requests = calls.record(cluster, "StartOperation", "StartPlan")
+    result = upgrade(cluster, f"{words} --bundle={directory} {site.flag}")
+    assert (result.exit_code, requested(requests), site.server.requests) == (0, ["v1.35.2"], []), result.output
 
 
-def test_plan_says_what_is_newer(kfctl: Kfctl, site: Site, fake: FakeCoordinator) -> None:
+def test_plan_says_what_is_newer(site, cluster, tmp_path):
     def newer(flag: str) -> tuple[list[str], bool]:
-        result = kfctl("upgrade", "plan", flag, "-o", "json")
+        result = upgrade(cluster, f"plan {flag} -o json")
         return json.loads(result.stdout)["newerReleases"], "cannot look up" in result.stderr
 
     assert newer(site.flag) == (["v1.34.90", "v1.35.90"], False)
-    assert "kfctl upgrade apply v1.34.90" in kfctl("upgrade", "plan", site.flag).stdout
+    assert "kfctl upgrade apply v1.34.90" in upgrade(cluster, f"plan {site.flag}").stdout
     assert newer(OFFLINE) == ([pinned("v1.34"), pinned("v1.35")], True)
-    fake.overview = replace(fake.overview, cluster=Cluster(f"v1.{NEWEST}.90"))
-    assert newer(site.flag) == ([], False)
-    fake.overview = replace(fake.overview, cluster=Cluster("v1.34.3", trusted_keys=("key",)))
-    assert "pass a signed bundle" in kfctl("upgrade", "plan", site.flag).stdout
+    change_settings(cluster, trusted_keys=(key_pair(tmp_path / "key"),))
+    assert "pass a signed bundle" in upgrade(cluster, f"plan {site.flag}").stdout
+    notes = []
+    assert (newer_releases(f"v1.{NEWEST}.90", site.patches(notes)), notes) == ([], [])
 
 
 @pytest.mark.parametrize(

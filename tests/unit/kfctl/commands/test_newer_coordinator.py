@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from kubefort.diagnosis import host_rows
 from kubefort.errors import InvalidInput
 from kubefort.model import document
 from kubefort.model.operations.operation import PhaseState
@@ -12,8 +11,8 @@ from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import FleetSummary, HostOverview, HostPower, Overview
 from kubefort.model.settings.cluster import Cluster
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl import calls
+from tests.support.kfctl.overviews import operation
 
 NEW: Any = "Novel"
 PROBLEM = Finding(NEW, "a new problem", fixes=(Fix(NEW, ("kfctl", "call-vendor")),))
@@ -47,17 +46,10 @@ def test_malformed_response_is_still_rejected(data: bytes) -> None:
         document.decode_response(data, Finding, "it")
 
 
-@pytest.mark.parametrize("output", [(), ("-o", "json")])
 @pytest.mark.parametrize(("command", "shown"), [("doctor", "call-vendor"), ("status", NEW), ("operation list", NEW)])
-def test_commands_show_them(
-    kfctl: Kfctl,
-    fake: FakeCoordinator,
-    monkeypatch: pytest.MonkeyPatch,
-    command: str,
-    shown: str,
-    output: tuple[str, ...],
-) -> None:
-    monkeypatch.setattr(host_rows, "queried", lambda *_: OVERVIEW)
-    result = kfctl(*command.split(), *output)
-    assert shown in result.output
-    assert result.exit_code != 0 or command != "doctor"
+def test_commands_show_them(cluster, command, shown):
+    calls.answer_with(cluster, OVERVIEW)
+    for output in ("text", "json"):
+        result = cluster.kfctl_on("coordinator", f"{command} -o {output}")
+        assert shown in result.output
+        assert result.exit_code != 0 or command != "doctor"

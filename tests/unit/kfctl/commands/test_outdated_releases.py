@@ -6,13 +6,10 @@ import pytest
 from kubefort.model.hosts.status import RuntimeStatus
 from kubefort.model.releases import outdated
 from kubefort.model.releases.outdated import Product
-from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import DEFAULT, ETCD_PATCHES, PATCHES, parse, pinned, rules
 from msgspec.structs import replace
 
 from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator
-from tests.support.kfctl.overviews import FINE, HOST
 
 
 @pytest.fixture(autouse=True)
@@ -61,15 +58,13 @@ def test_the_defaults_are_not_outdated_and_every_minor_version_has_a_date() -> N
     assert [*outdated.END_OF_LIFE["Kubernetes"]] == [f"1.{minor}" for minor in PATCHES]
 
 
-def test_doctor_and_plan_warn_but_status_does_not(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert HOST.status is not None
-    runtimes = (RuntimeStatus("1.6.20"), RuntimeStatus("1.7.24", "2.3.9", own_runc="1.1.5", bundled_runc="1.5.2"))
-    hosts = tuple(
-        replace(HOST, name=f"h{n}", kubernetes_version="v1.36.2", status=replace(HOST.status, runtime=each))
-        for n, each in enumerate(runtimes)
-    )
-    fake.overview = replace(FINE, cluster=Cluster("v1.36.2"), hosts=hosts, etcd_version="3.6.8")
-    doctor, status = kfctl("doctor", "-o", "json"), kfctl("status", "-o", "json")
+def test_doctor_and_plan_warn_but_status_does_not(simulate):
+    cluster = simulate(1, 2, releases={"v1.36.2": "3.6.8"}, kubernetes_version="v1.36.2")
+    bundled = RuntimeStatus("1.7.24", "2.3.9", own_runc="1.1.5", bundled_runc="1.5.2")
+    cluster.host("w1").edit_status = lambda _, status: replace(status, runtime=RuntimeStatus("1.6.20"))
+    cluster.host("w2").edit_status = lambda _, status: replace(status, runtime=bundled)
+    cluster.wait(15)
+    doctor, status = cluster.kfctl_on("coordinator", "doctor -o json"), cluster.kfctl("status -o json")
     found = [(each["reason"], each["subject"]) for each in json.loads(doctor.stdout) if "Outdated" in each["reason"]]
     assert found == [
         ("KubernetesOutdated", "v1.36.2"),
@@ -78,7 +73,7 @@ def test_doctor_and_plan_warn_but_status_does_not(kfctl: Kfctl, fake: FakeCoordi
         ("RuncOutdated", "1.5.2"),
     ]
     assert (doctor.exit_code, status.exit_code, "Outdated" in status.stdout) == (0, 0, False)
-    assert len(json.loads(kfctl("upgrade", "plan", "-o", "json").stdout)["warnings"]) == 4
+    assert len(cluster.json("upgrade plan")["warnings"]) == 4
 
 
 @pytest.mark.parametrize(

@@ -8,10 +8,8 @@ from kfctl.output.formatting import duration
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import BackupOverview, Overview
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
 from tests.support.kfctl.fixes import findings
-from tests.support.kfctl.overviews import FINE, HOST
+from tests.support.kfctl.overviews import FINE, HOST, operation
 
 THREE = msgspec.structs.replace(FINE, hosts=tuple(msgspec.structs.replace(HOST, name=f"cp{n}") for n in (1, 2, 3)))
 
@@ -20,9 +18,8 @@ def single_coordinator(overview: Overview) -> list[Finding]:
     return [each for each in findings(overview, advice=True) if each.reason == "SingleCoordinator"]
 
 
-def test_doctor_warns_about_one_coordinator_and_exits_with_0(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = THREE
-    result = kfctl("doctor", "-o", "json")
+def test_doctor_warns_about_one_coordinator_and_exits_with_0(simulate):
+    result = simulate(3, 2).kfctl_on("coordinator", "doctor -o json")
     found = {each["reason"]: each["severity"] for each in json.loads(result.stdout)}
     assert (found["SingleCoordinator"], result.exit_code) == ("warning", 0), result.stdout
 

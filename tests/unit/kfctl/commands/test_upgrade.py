@@ -1,19 +1,17 @@
 """The requests and the output of `kfctl upgrade`, `kfctl node` and `kfctl operation pause`."""
 
 import json
-from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
-from kfctl.actions.upgrades.upgrade import targets, tree
-from kubefort.errors import InvalidInput, Refused
+from kfctl.actions.operation import only_candidate
+from kfctl.actions.upgrades.upgrade import print_plan, targets, tree
+from kfctl.output.formatting import duration
+from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model import document
+from kubefort.model.hosts.status import Check
 from kubefort.model.operations.operation import (
     DrainSettings,
-    EtcdStep,
     GateSettings,
-    Loss,
     NodeArguments,
     PhaseState,
     Plan,
@@ -25,71 +23,73 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort.model.versions import parse
 
 from tests.explore.bundles import bundle
+from tests.support.kfctl import calls
+from tests.support.kfctl.bundles import WITH_ETCD_STEP, run_added_bundles
 from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl.overviews import operation
 
 
 def host(name: str, role: str = "control-plane", stage: str = "node", version: str = "v1.35.6") -> HostOverview:
     return HostOverview(name, role, "10.0.0.1", stage, 1, name != "away", kubernetes_version=version)  # type: ignore[arg-type]
 
 
-@pytest.fixture(autouse=True)
-def overview(fake: FakeCoordinator) -> None:
-    hosts = (host("cp1"), host("w1", "worker"), host("new", "worker", "enrolled"))
-    fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), hosts)
-    fake.states = [operation("succeeded", kind="upgrade", created=10.0, ended=100.0, warnings=("mind the gap",))]
+def versions(cluster):
+    return {host.running["kubelet"].release for host in cluster.hosts}
 
 
-def asked(fake: FakeCoordinator) -> UpgradeArguments:
-    request = fake.requests("StartOperation")[-1]
-    assert request.kind == "upgrade"
-    return document.decode(request.arguments, UpgradeArguments, "arguments")
-
-
-def test_plan_requests_dry_run_and_lists_hosts(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    result = kfctl("upgrade", "plan", "1.36.2", "--max-unavailable", "25%")
-    assert result.exit_code == 3
-    assert asked(fake) == UpgradeArguments("v1.36.2", max_unavailable="25%")
-    assert fake.requests("StartOperation")[0].dry_run
+def test_plan_requests_dry_run_and_lists_hosts(cluster):
+    cluster.join("new", preflight=(Check("Swap", "error", "swap is on"),))
+    cluster.finish("join")
+    cluster.abort("join")
+    requests = calls.record(cluster, "StartOperation")
+    result = cluster.kfctl("upgrade plan 1.36.2 --max-unavailable 25%")
+    assert (result.exit_code, calls.started(cluster)) == (3, ["join"])
+    wanted = UpgradeArguments("v1.36.2", max_unavailable="25%")
+    assert [document.decode(request.arguments, UpgradeArguments, "the request") for request in requests] == [wanted]
+    planned = cluster.start("upgrade", wanted, dry_run=True)
     for words in (
         "cp1   control-plane  v1.35.6  v1.36.2",
-        "1. Check w1",
-        "Warning: mind the gap.",
+        f"1. {planned.phases[0].title}",
+        f"Warning: {planned.warnings[0]}.",
         "Nothing was changed",
         ": --max-unavailable\n",
     ):
         assert words in result.output
-    assert "new" not in result.output.split()
+    assert "\nnew " not in result.output
 
 
-def test_a_plan_for_a_large_fleet_is_shortened_except_as_json(kfctl: Kfctl, fake: FakeCoordinator) -> None:
+def test_a_plan_for_a_large_fleet_is_shortened_except_as_json(capsys):
     hosts = (host("cp1"), *(host(f"w{i}", "worker") for i in range(300)), host("old", "worker", version="v1.35.1"))
-    fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), hosts)
+    overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), hosts)
     phases = tuple(PhaseState(each.name, f"Upgrade {each.name}") for each in hosts)
-    fake.states = [msgspec.structs.replace(fake.states[0], phases=phases)]
-    output = kfctl("upgrade", "plan", "v1.36.2").output
+    plan = Plan((operation(kind="upgrade", phases=phases, warnings=("mind the gap",)),))
+    print_plan(overview, UpgradeArguments("v1.36.2"), plan, "text")
+    output = capsys.readouterr().out
     assert len(output.splitlines()) < 60
     for words in ("w0 and 299 more", "v1.35.1", "257 more steps", "302. Upgrade old", "mind the gap"):
         assert words in output
-    whole = json.loads(kfctl("upgrade", "plan", "v1.36.2", "-o", "json").output)
+    print_plan(overview, UpgradeArguments("v1.36.2"), plan, "json")
+    whole = json.loads(capsys.readouterr().out)
     assert len(whole["hosts"]) == len(whole["phases"]) == 302
 
 
-def test_a_plan_as_json(kfctl: Kfctl) -> None:
-    result = json.loads(kfctl("upgrade", "plan", "v1.36.2", "-o", "json").output)
+def test_a_plan_as_json(cluster):
+    result = json.loads(cluster.kfctl("upgrade plan v1.36.2 -o json").stdout)
+    first = cluster.start("upgrade", UpgradeArguments("v1.36.2"), dry_run=True).phases[0]
     assert result["hosts"][1] == {"host": "w1", "role": "worker", "from": "v1.35.6", "to": "v1.36.2"}
-    assert result["phases"][0] == {"title": "Check w1", "host": "", "lastTook": 0.0}
+    assert result["phases"][0] == {"title": first.title, "host": "", "lastTook": 0.0}
 
 
-def test_plan_without_version_lists_targets(kfctl: Kfctl) -> None:
-    result = kfctl("upgrade", "plan")
+def test_plan_without_version_lists_targets(cluster):
+    result = cluster.kfctl("upgrade plan")
     assert result.exit_code == 3
     assert "v1.36.2: kfctl upgrade plan v1.36.2" in result.output
 
 
-def test_plan_for_current_version_has_nothing_to_do(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    result = kfctl("upgrade", "plan", "v1.35.6")
-    assert (result.exit_code, fake.requests("StartOperation")) == (0, [])
+def test_plan_for_current_version_has_nothing_to_do(cluster):
+    requests = calls.record(cluster, "StartOperation")
+    result = cluster.kfctl("upgrade plan v1.35.6")
+    assert (result.exit_code, requests) == (0, [])
     assert "already" in result.output
 
 
@@ -99,50 +99,44 @@ def test_only_newer_bundles_are_targets() -> None:
     assert [bool(why) for _, why in found] == [False, False, True]
 
 
-def test_apply_adds_the_bundle_and_follows(kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path) -> None:
-    result = kfctl(
-        "upgrade",
-        "apply",
-        "v1.36.2",
-        "--bundle",
-        str(bundle(tmp_path)),
-        "--drain-timeout",
-        "90s",
-        "--on-drain-timeout",
-        "delete",
-    )
-    assert result.exit_code == 0, result.output
-    assert fake.requests("AddBundle")[0].directory == str(tmp_path)
-    assert asked(fake).drain == DrainSettings(90.0, "delete")
-    assert "warning: mind the gap" in result.output
-    assert "v1.36.2 (90s)" in result.output
+def test_apply_adds_the_bundle_and_follows(cluster, tmp_path):
+    run_added_bundles(cluster)
+    flags = f"--bundle {bundle(tmp_path, 'v1.36.3')} --drain-timeout 90s --on-drain-timeout delete"
+    result = cluster.kfctl_on("coordinator", f"upgrade apply v1.36.3 {flags}")
+    assert (result.exit_code, versions(cluster)) == (0, {"v1.36.3"}), result.output
+    assert calls.stored_arguments(cluster).drain == DrainSettings(90.0, "delete")
+    upgrade = cluster.operation("upgrade")
+    assert f"warning: {upgrade.warnings[0]}" in result.output
+    assert f"v1.36.3 ({duration(upgrade.ended - upgrade.created)})" in result.output
 
 
-def test_apply_reports_rejection_and_hint(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.failures["StartOperation"] = Refused("one minor at a time", "take v1.36 first")
-    result = kfctl("upgrade", "apply", "v1.37.0")
+def test_apply_reports_rejection_and_hint(cluster):
+    with pytest.raises(KubefortError) as refusal:
+        cluster.start("upgrade", UpgradeArguments("v1.37.0"))
+    result = cluster.kfctl("upgrade apply v1.37.0")
     assert result.exit_code == 1
-    assert "one minor at a time" in result.output
-    assert "take v1.36 first" in result.output
+    assert result.stderr == f"error: {refusal.value.message}\n  {refusal.value.hint}\n"
 
 
-def test_apply_dry_run_starts_nothing(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("upgrade", "apply", "v1.36.2", "--dry-run").exit_code == 0
-    assert [request.dry_run for request in fake.requests("StartOperation")] == [True]
+def test_apply_dry_run_starts_nothing(cluster):
+    result = cluster.kfctl("upgrade apply v1.36.2 --dry-run")
+    assert (result.exit_code, "Steps:" in result.stdout, calls.started(cluster)) == (0, True, [])
 
 
-@pytest.mark.parametrize("wrong", [("upgrade", "apply", "latest"), ("upgrade", "plan", "1.36.")])
-def test_invalid_version_is_rejected(kfctl: Kfctl, wrong: tuple[str, ...]) -> None:
-    result = kfctl(*wrong)
-    assert result.exit_code == 1
-    assert "not a Kubernetes version" in result.output
+def test_invalid_version_is_rejected(cluster):
+    for line in ("upgrade apply latest", "upgrade plan 1.36."):
+        result = cluster.kfctl(line)
+        assert result.exit_code == 1
+        assert "not a Kubernetes version" in result.output
 
 
-def test_rollout_flags_are_sent(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    words = "--canary b-2 --soak 1h --group b-*,a-2 --window 22:00-04:00 --ignore-gates pods --on-unreachable skip"
-    assert kfctl("upgrade", "apply", "v1.36.2", *words.split()).exit_code == 0
-    wanted = asked(fake)
-    assert wanted.groups == (("b-2",), ("b-*", "a-2"))
+def test_rollout_flags_are_sent(cluster):
+    words = "--canary w2 --soak 1h --group w*,w1 --window 22:00-04:00 --ignore-gates pods --on-unreachable skip"
+    requests = calls.record(cluster, "StartOperation")
+    cluster.kfctl(f"upgrade apply v1.36.2 {words} --timeout=1s")
+    assert calls.started(cluster) == ["upgrade"]
+    wanted = document.decode(requests[-1].arguments, UpgradeArguments, "the request")
+    assert wanted.groups == (("w2",), ("w*", "w1"))
     assert wanted.skip_unreachable
     assert wanted.gate == GateSettings(soak_s=3600.0, ignored=("pods",), windows=("22:00-04:00",))
 
@@ -155,87 +149,91 @@ def test_invalid_rollout_flags_are_rejected(kfctl: Kfctl, words: tuple[str, ...]
     assert result in kfctl("upgrade", "apply", "v1.36.2", *words).output
 
 
-def test_plan_shows_durations_of_previous_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    hosts = (host("cp1"), host("w1", "worker"))
-    fake.overview = Overview("9.9.9", 9.0, Cluster("v1.35.6"), hosts, (operation("succeeded", kind="upgrade"),))
-    result = kfctl("upgrade", "plan", "v1.36.2").output
+def test_plan_shows_durations_of_previous_upgrade(capsys):
+    earlier = operation("succeeded", kind="upgrade")
+    overview = Overview("9.9.9", 9.0, Cluster("v1.35.6"), (host("cp1"), host("w1", "worker")), (earlier,))
+    print_plan(overview, UpgradeArguments("v1.36.2"), Plan((operation(kind="upgrade"),)), "text")
+    result = capsys.readouterr().out
     assert "1. Check w1 (2s)" in result
     assert "duration: 2s" in result
 
 
-def test_the_coordinator_plans_a_multi_minor_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.plan = Plan((*fake.states, operation("queued", "upgrade-2", "upgrade", title="Upgrade to v1.37.1")))
-    planned = kfctl("upgrade", "apply", "v1.37.1", "--multi-minor", "--dry-run").output
+def test_the_coordinator_plans_a_multi_minor_upgrade(simulate):
+    cluster = simulate(1, 0, releases=dict.fromkeys(("v1.35.6", "v1.36.2", "v1.37.1"), "3.6.13"))
+    planned = cluster.kfctl("upgrade apply v1.37.1 --multi-minor --dry-run").output
     assert "Upgrade to v1.37.1" in planned
     assert "kfctl upgrade apply v1.37.1 --multi-minor" in planned
-    assert kfctl("upgrade", "apply", "v1.37.1", "--multi-minor").exit_code == 0
-    sent = [
-        (request.kind, document.decode(request.arguments, UpgradeArguments, "arguments"), request.dry_run)
-        for request in fake.requests("StartPlan")
-    ]
-    assert sent == [("multi-minor-upgrade", UpgradeArguments("v1.37.1"), dry_run) for dry_run in (True, True, False)]
-    assert fake.requests("StartOperation") == []
+    assert calls.started(cluster) == []
+    assert cluster.kfctl("upgrade apply v1.37.1 --multi-minor").exit_code == 0
+    assert (calls.started(cluster), versions(cluster)) == (["upgrade", "upgrade"], {"v1.37.1"})
 
 
 @pytest.mark.parametrize("status", ["queued", "aborted"])
-def test_resume_ignores_an_upgrade_that_has_not_started(kfctl: Kfctl, fake: FakeCoordinator, status: str) -> None:
+def test_resume_ignores_an_upgrade_that_has_not_started(status):
     later = operation(status, "upgrade-2", "upgrade", phases=(), created=2.0, after="upgrade-1")
-    fake.overview = Overview("9.9.9", 9.0, operations=(operation("paused", "upgrade-1", "upgrade"), later))
-    assert kfctl("operation", "resume").exit_code == 0
-    assert [request.id for request in fake.requests("ResumeOperation")] == ["upgrade-1"]
+    assert only_candidate((operation("paused", "upgrade-1", "upgrade"), later), "resume") == "upgrade-1"
 
 
-def test_preflight_errors_are_ignored_by_name(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("upgrade", "apply", "v1.36.2", "--ignore-preflight-errors=Mem,DiskSpace").exit_code == 0
-    assert asked(fake).ignored_checks == ("Mem", "DiskSpace")
+def test_preflight_errors_are_ignored_by_name(cluster):
+    cluster.kfctl("upgrade apply v1.36.2 --ignore-preflight-errors=Mem,DiskSpace --timeout=1s")
+    assert calls.stored_arguments(cluster, "upgrade").ignored_checks == ("Mem", "DiskSpace")
 
 
-def test_rollback_requests_previous_version(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert "never upgraded" in kfctl("upgrade", "rollback").output
-    hosts = (host("cp1", version="v1.36.2"),)
-    fake.overview = Overview("9.9.9", 9.0, Cluster("v1.36.2"), hosts, previous_version="v1.35.6")
-    assert "run: kfctl upgrade rollback" in kfctl("upgrade", "rollback", "--dry-run").output
-    fake.asked.clear()
-    assert "now at v1.35.6" in kfctl("upgrade", "rollback").output
-    assert (asked(fake).version, asked(fake).rollback) == ("v1.35.6", True)
+def test_rollback_requests_previous_version_and_lists_its_losses_with_yes(simulate):
+    cluster = simulate(1, 0)
+    assert "never upgraded" in cluster.kfctl("upgrade rollback").output
+    cluster.run("upgrade", UpgradeArguments("v1.36.2"))
+    planned = cluster.kfctl("upgrade rollback --dry-run").output
+    assert "run: kfctl upgrade rollback" in planned
+    assert "Estimated duration" in planned
+    assert versions(cluster) == {"v1.36.2"}
+    result = cluster.kfctl("upgrade rollback --yes")
+    assert (result.exit_code, result.stderr.count("drops object fields")) == (0, 1)
+    assert "now at v1.35.6" in result.output
+    assert (versions(cluster), calls.stored_arguments(cluster).rollback) == ({"v1.35.6"}, True)
 
 
 @pytest.mark.parametrize(
     ("verb", "statuses", "chosen"),
     [
-        ("pause", ("failed", "running", "queued"), ["op-1"]),
-        ("pause", ("running", "running"), []),
-        ("pause", ("paused",), []),
-        ("abort", ("failed", "running"), ["op-1"]),
-        ("abort", ("paused", "succeeded"), ["op-0"]),
-        ("resume", ("aborted", "paused", "running"), ["op-1"]),
-        ("resume", ("aborted", "succeeded"), ["op-0"]),
-        ("resume", ("failed", "paused"), []),
+        ("pause", ("failed", "running", "queued"), "op-1"),
+        ("pause", ("running", "running"), None),
+        ("pause", ("paused",), None),
+        ("abort", ("failed", "running"), "op-1"),
+        ("abort", ("paused", "succeeded"), "op-0"),
+        ("resume", ("aborted", "paused", "running"), "op-1"),
+        ("resume", ("aborted", "succeeded"), "op-0"),
+        ("resume", ("failed", "paused"), None),
     ],
 )
-def test_without_an_id_only_an_unambiguous_operation_is_chosen(
-    kfctl: Kfctl, fake: FakeCoordinator, verb: str, statuses: tuple[str, ...], chosen: list[str]
-) -> None:
-    operations = tuple(operation(status, f"op-{number}") for number, status in enumerate(statuses))
-    fake.overview = Overview("9.9.9", 9.0, operations=(*operations, operation("failed", "old", superseded_by="op-0")))
-    assert kfctl("operation", verb).exit_code == (0 if chosen else 1)
-    assert [each.id for each in (*fake.requests("AbortOperation"), *fake.requests("ResumeOperation"))] == chosen
+def test_without_an_id_only_an_unambiguous_operation_is_chosen(verb, statuses, chosen):
+    operations = [operation(status, f"op-{number}") for number, status in enumerate(statuses)]
+    operations.append(operation("failed", "old", superseded_by="op-0"))
+    if chosen:
+        assert only_candidate(operations, verb) == chosen
+    else:
+        with pytest.raises(Refused):
+            only_candidate(operations, verb)
 
 
-def test_status_shows_phases_and_host_versions(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    hosts = (host("cp1", version="v1.36.2"), host("w1", "worker"))
-    upgrade = operation("running", kind="upgrade", title="Upgrade to v1.36.2")
-    fake.overview = Overview("9.9.9", 43.0, Cluster("v1.36.2"), hosts, (operation("failed"), upgrade))
-    result = kfctl("upgrade", "status").output
-    assert "cp1   control-plane  v1.36.2" in result
-    assert "✔ Check w1 (2s)" in result
-    assert "▶ Prepare w1 (for 40s)\n      waiting for w1 to import images" in result
+def test_status_shows_phases_and_host_versions(cluster):
+    cluster.host("w1").is_stuck = True
+    cluster.start("upgrade", UpgradeArguments("v1.36.2"))
+    cluster.wait(40)
+    result = cluster.kfctl("upgrade status").output
+    assert "cp1   control-plane  v1.35.6" in result
+    assert tree(cluster.operation(), cluster.now).splitlines()[0] in result
+    text = tree(operation(kind="upgrade"), 43.0)
+    assert "✔ Check w1 (2s)" in text
+    assert "▶ Prepare w1 (for 40s)\n      waiting for w1 to import images" in text
 
 
-def test_status_follows_the_newest_upgrade(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = Overview("9.9.9", 9.0, operations=(operation(), operation("running", "upgrade-2", "upgrade")))
-    assert kfctl("upgrade", "status", "--watch").exit_code == 0
-    assert [request.id for request in fake.requests("WatchOperation")] == ["upgrade-2"]
+def test_status_follows_the_newest_upgrade(cluster):
+    cluster.run("cordon", NodeArguments("w1"))
+    upgrade = cluster.start("upgrade", UpgradeArguments("v1.36.2"))
+    result = cluster.kfctl("upgrade status --watch")
+    assert (result.exit_code, result.stdout.splitlines()[-1]) == (0, f"{upgrade.title}: done.")
+    assert versions(cluster) == {"v1.36.2"}
 
 
 def test_tree_of_failed_upgrade_shows_error_and_hint() -> None:
@@ -244,114 +242,106 @@ def test_tree_of_failed_upgrade_shows_error_and_hint() -> None:
     assert result.splitlines()[1:] == ["  ✘ Do a (1s)", "  · Do b", "no quorum", "add one"]
 
 
-def test_status_without_any_upgrade(kfctl: Kfctl) -> None:
-    assert "never upgraded" in kfctl("upgrade", "status").output
-    assert json.loads(kfctl("upgrade", "status", "-o", "json").output)["operation"] is None
+def test_status_without_any_upgrade(cluster):
+    assert "never upgraded" in cluster.kfctl("upgrade status").output
+    assert cluster.json("upgrade status")["operation"] is None
 
 
-@pytest.mark.parametrize(
-    ("words", "kind", "settings"),
-    [
-        (("cordon", "w1"), "cordon", DrainSettings()),
-        (("uncordon", "w1"), "uncordon", DrainSettings()),
-        (
-            ("drain", "w1", "--delete-emptydir-data", "--on-drain-timeout", "ignore"),
-            "drain",
-            DrainSettings(600.0, "ignore", True),
-        ),
-    ],
-)
-def test_node_commands_send_drain_settings(
-    kfctl: Kfctl, fake: FakeCoordinator, words: tuple[str, ...], kind: str, settings: DrainSettings
-) -> None:
-    assert kfctl("node", *words).exit_code == 0
-    request = fake.requests("StartOperation")[-1]
-    assert request.kind == kind
-    assert document.decode(request.arguments, NodeArguments, "arguments") == NodeArguments("w1", settings)
+def test_node_commands_send_drain_settings(cluster):
+    for line, settings, is_cordoned in (
+        ("cordon w1", DrainSettings(), True),
+        ("uncordon w1", DrainSettings(), False),
+        ("drain w1 --delete-emptydir-data --on-drain-timeout ignore", DrainSettings(600.0, "ignore", True), True),
+    ):
+        assert cluster.kfctl(f"node {line}").exit_code == 0
+        assert calls.stored_arguments(cluster, line.split()[0]) == NodeArguments("w1", settings)
+        assert bool(cluster.node("w1")["spec"].get("unschedulable")) == is_cordoned
 
 
-def test_pause_is_an_abort_that_waits_for_the_phase(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("operation", "pause", "op-1").exit_code == 0
-    assert [(r.id, r.pause) for r in fake.requests("AbortOperation")] == [("op-1", True)]
+def test_pause_is_an_abort_that_waits_for_the_phase(cluster):
+    """Without an ID, each command takes the only operation that it can mean."""
+    assert [cluster.kfctl("operation", verb).exit_code for verb in ("pause", "abort", "resume")] == [1, 1, 1]
+    cluster.host("w1").is_stuck = True
+    cluster.start("upgrade", UpgradeArguments("v1.36.2"))
+    cluster.wait(10)
+    assert (cluster.kfctl("operation pause").exit_code, cluster.operation().status) == (0, "running")
+    cluster.host("w1").is_stuck = False
+    assert cluster.finish().status == "paused"
+    assert (cluster.kfctl("operation abort").exit_code, cluster.operation().status) == (0, "aborted")
+    assert (cluster.kfctl("operation resume").exit_code, cluster.operation().status) == (0, "succeeded")
 
 
 @pytest.mark.parametrize(("version", "downloads"), [("v1.36.3", True), ("v1.36.2", False), ("v1.37.0", False)])
-def test_apply_downloads_a_missing_bundle_for_an_allowed_upgrade(
-    kfctl: Kfctl, fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, downloads: bool
-) -> None:
+def test_apply_downloads_a_missing_bundle_for_an_allowed_upgrade(cluster, monkeypatch, version, downloads):
     monkeypatch.setattr("os.geteuid", lambda: 0)
-    for name in ("COORDINATOR", "RUN"):
-        monkeypatch.setattr(f"kubefort.system.paths.{name}", tmp_path)
-    result = kfctl("upgrade", "apply", version, "--binaries-url=http://127.0.0.1:9")
-    assert (f"kfctl bundle create {version}" in result.stderr, not fake.requests("StartOperation")) == (downloads,) * 2
+    requests = calls.record(cluster, "StartOperation")
+    result = cluster.kfctl_on("coordinator", f"upgrade apply {version} --binaries-url=http://127.0.0.1:9 --timeout=1s")
+    assert (f"kfctl bundle create {version}" in result.stderr, not requests) == (downloads,) * 2
 
 
-def test_drift_plan_counts_the_unknown_hosts_that_it_does_not_list(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.35.6"), tuple(host(f"w{i}", "worker") for i in range(50)))
-    *listed, last = kfctl("plan").output.splitlines()
+def test_drift_plan_counts_the_unknown_hosts_that_it_does_not_list(cluster):
+    hosts = tuple(host(f"w{i}", "worker") for i in range(50))
+    calls.answer_with(cluster, Overview("9.9.9", 1000.0, Cluster("v1.35.6"), hosts))
+    *listed, last = cluster.kfctl("plan").output.splitlines()
     assert (len(listed), "30 more" in last) == (20, True)
-    assert len(json.loads(kfctl("plan", "-o", "json").output)["unknown"]) == 50
+    assert len(json.loads(cluster.kfctl("plan -o json").output)["unknown"]) == 50
 
 
-MINOR, PATCH = (EtcdStep(old, "3.6.13", "v1.36.2", "v1.36.2", old == "3.6.8") for old in ("3.5.26", "3.6.8"))
+MINOR = "etcd: 3.5.26 -> 3.6.13 with the upgrade to v1.35.6"
 
 
-def test_the_plan_names_the_steps_of_etcd(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.versions, fake.etcd_versions = ["v1.35.6", "v1.36.2"], {"v1.35.6": MINOR.old}
-    later = operation("queued", "upgrade-2", "upgrade")
-    fake.plan = Plan((*fake.states, later), warnings=("an omitted gate",), etcd_steps=(MINOR,))
-    planned = kfctl("upgrade", "plan", "v1.36.2").output
-    assert (str(MINOR) in planned, "an omitted gate" in planned, "--multi-minor" in planned) == (True, True, False)
-    (step,) = json.loads(kfctl("upgrade", "plan", "v1.36.2", "-o", "json").stdout)["etcdSteps"]
-    assert (step["old"], step["new"], step["reversible"], step["missing"]) == (MINOR.old, MINOR.new, False, False)
+def test_the_plan_names_the_steps_of_etcd(simulate):
+    cluster = simulate(1, 0, **WITH_ETCD_STEP)
+    calls.edit_answers(cluster, "StartPlan", "plan", lambda plan: {**plan, "warnings": ["an omitted gate"]})
+    planned = cluster.kfctl("upgrade plan v1.35.6").output
+    assert (MINOR in planned, "an omitted gate" in planned, "--multi-minor" in planned) == (True, True, False)
+    (step,) = json.loads(cluster.kfctl("upgrade plan v1.35.6 -o json").stdout)["etcdSteps"]
+    assert (step["old"], step["new"], step["reversible"], step["missing"]) == ("3.5.26", "3.6.13", False, False)
 
 
-@pytest.mark.parametrize(
-    ("step", "answer", "flags", "started"),
-    [
-        (MINOR, "", (), []),
-        (MINOR, "n\n", ("--multi-minor",), []),
-        (MINOR, "y\n", (), [((str(MINOR),), False)]),
-        (MINOR, "", ("--yes",), [((), True)]),
-        (PATCH, "", (), [((), False)]),
-    ],
-)
-def test_steps_of_etcd_are_shown_and_confirmed(
-    kfctl: Kfctl, fake: FakeCoordinator, step: EtcdStep, answer: str, flags: tuple[str, ...], started: list[object]
-) -> None:
-    fake.versions, fake.etcd_versions = ["v1.35.6", "v1.36.2"], {"v1.35.6": step.old}
-    fake.plan = Plan(tuple(fake.states), etcd_steps=(step,))
-    result = kfctl("upgrade", "apply", "v1.36.2", *flags, input=answer)
-    sent = [document.decode(e.arguments, UpgradePlanArguments, "") for e in fake.requests("StartPlan") if not e.dry_run]
-    assert ([(each.confirmed, each.yes) for each in sent], result.exit_code) == (started, 0 if started else 1)
-    assert (str(step) in result.output, fake.requests("StartOperation")) == (True, [])
+@pytest.mark.parametrize("yes", [False, True])
+def test_steps_of_etcd_are_shown_and_confirmed(simulate, yes):
+    cluster = simulate(1, 0, **WITH_ETCD_STEP)
+    for flag, answer in (("", ""), ("--multi-minor", "n\n")):
+        refused = cluster.kfctl(f"upgrade apply v1.35.6 {flag}", input=answer)
+        assert (refused.exit_code, MINOR in refused.output, calls.started(cluster)) == (1, True, [])
+
+    requests = calls.record(cluster, "StartPlan")
+    result = (
+        cluster.kfctl("upgrade apply v1.35.6 --yes") if yes else cluster.kfctl("upgrade apply v1.35.6", input="y\n")
+    )
+    assert (result.exit_code, MINOR in result.output, versions(cluster)) == (0, True, {"v1.35.6"})
+    sent = document.decode(requests[-1].arguments, UpgradePlanArguments, "the request")
+    assert (len(sent.confirmed), sent.yes) == (0 if yes else 1, yes)
 
 
-def test_upgrade_of_only_etcd_asks(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    assert kfctl("upgrade", "apply", "v1.36.2", "--component=etcd", input="").exit_code == 1
-    assert [each.dry_run for each in fake.requests("StartOperation")] == [True]
+def test_a_patch_of_etcd_is_only_shown(simulate):
+    cluster = simulate(1, 0, releases={"v1.35.6": "3.6.8", "v1.36.2": "3.6.13"})
+    result = cluster.kfctl("upgrade apply v1.36.2", input="")
+    assert (result.exit_code, "etcd: 3.6.8 -> 3.6.13" in result.output, versions(cluster)) == (0, True, {"v1.36.2"})
 
 
-def test_unknown_fields_of_a_response_are_ignored(kfctl: Kfctl, fake: Any) -> None:
-    cluster = {"kubernetesVersion": "v1.35.6", "components": {"etcd": {"extraArgs": {"a": "b"}, "future": 1}}}
-    state = json.loads(document.encode(fake.states[0]))
-    fake.states = [{**state, "future": [1], "phases": [{**each, "future": {}} for each in state["phases"]]}]
-    result = kfctl("restart", "kubelet")
+def test_upgrade_of_only_etcd_asks(simulate):
+    cluster = simulate(1, 0, **WITH_ETCD_STEP)
+    result = cluster.kfctl("upgrade apply v1.35.6 --component=etcd", input="")
+    assert (result.exit_code, "[y/N]" in result.stderr, calls.started(cluster)) == (1, True, [])
+
+
+def test_unknown_fields_of_a_response_are_ignored(cluster):
+    def from_the_future(state):
+        return {**state, "future": [1], "phases": [{**phase, "future": {}} for phase in state["phases"]]}
+
+    for rpc in ("StartOperation", "WatchOperation"):
+        calls.edit_answers(cluster, rpc, "operation", from_the_future)
+    result = cluster.kfctl("restart kubelet")
     assert result.exit_code == 0, result.output
-    overview = json.loads(document.encode(Overview("9.9.9", 9.0))) | {"cluster": cluster}
+    settings = {"kubernetesVersion": "v1.35.6", "components": {"etcd": {"extraArgs": {"a": "b"}, "future": 1}}}
+    overview = json.loads(document.encode(Overview("9.9.9", 9.0))) | {"cluster": settings}
     found = document.decode_response(document.encode(overview), Overview, "it").cluster
     assert found is not None
     assert found.component("etcd").extra_args == {"a": "b"}
-    data = document.encode(cluster)
+    data = document.encode(settings)
     with pytest.raises(InvalidInput):
         document.decode(data, Cluster, "it")
     with pytest.raises(InvalidInput):
         document.decode_response(b'{"kubernetesVersion": 1, "future": 1}', Cluster, "it")
-
-
-def test_a_rollback_with_yes_still_lists_its_losses(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    hosts = (host("cp1", version="v1.36.2"),)
-    fake.overview = Overview("9.9.9", 9.0, Cluster("v1.36.2"), hosts, previous_version="v1.35.6")
-    fake.states = [operation("succeeded", kind="upgrade", losses=(Loss("data", "newer fields"),))]
-    result = kfctl("upgrade", "rollback", "--yes")
-    assert (result.exit_code, result.stderr.count("newer fields")) == (0, 1)

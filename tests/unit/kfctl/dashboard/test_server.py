@@ -1,6 +1,7 @@
 """The dashboard's HTTP interface: who gets an answer, what the answer says, and what it costs the coordinator."""
 
 import asyncio
+import contextlib
 import shutil
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -18,13 +19,9 @@ from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
 
 import sbom
-from tests.support.kfctl.dashboard import FakeFleet, healthy_fleet
-from tests.support.kfctl.fake_coordinator import Running
-
-
-@pytest.fixture
-def fake() -> FakeFleet:
-    return healthy_fleet(120)
+from tests.support.kfctl import calls
+from tests.support.kfctl.dashboard import Fleet, healthy_fleet
+from tests.support.kfctl.identities import aged
 
 
 @dataclass
@@ -40,18 +37,11 @@ class Visitor:
     async def state(self, view: str = "overview", **params: str) -> Any:
         return (await self.http.get("/api/state", params={"view": view, **params})).json()
 
-    def make_due(self) -> None:
-        self.source.live.ended = self.source.check.ended = 0.0
 
-
-@pytest.fixture
-async def visitor(coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Visitor]:
-    """Return a visitor with a session. Nothing is refreshed, and no call is late, however slow this machine is."""
-    for name in ("PAGE_WAIT_S", "REFRESH_S", "ETCD_S", "CHECK_S", "RECHECK_S"):
-        monkeypatch.setattr(source, name, 600.0)
-    monkeypatch.setattr(views, "STALE_S", 600.0)
-    credentials.save(tmp_path / "kfctl.json", coordinator.operator())
-    shared, sessions = source.DashboardSource(tmp_path / "kfctl.json"), guard.Sessions()
+@contextlib.asynccontextmanager
+async def visiting(config: Path) -> AsyncIterator[Visitor]:
+    """Yield a visitor with a session."""
+    shared, sessions = source.DashboardSource(config), guard.Sessions()
     transport = httpx.ASGITransport(server.application(shared, sessions, lambda: None))
     async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1:8440") as http:
         found = Visitor(http, sessions, shared)
@@ -60,7 +50,24 @@ async def visitor(coordinator: Running, tmp_path: Path, monkeypatch: pytest.Monk
     await shared.close()
 
 
-async def test_only_a_ticket_buys_a_session_and_only_once(visitor: Visitor, fake: FakeFleet) -> None:
+@pytest.fixture
+def fleet(monkeypatch: pytest.MonkeyPatch) -> Fleet:
+    """Give the dashboard the documents of 120 hosts. Nothing is refreshed or late, however slow this machine is."""
+    for name in ("PAGE_WAIT_S", "REFRESH_S", "ETCD_S", "CHECK_S", "RECHECK_S"):
+        monkeypatch.setattr(source, name, 600.0)
+    monkeypatch.setattr(views, "STALE_S", 600.0)
+    fleet = healthy_fleet(120)
+    monkeypatch.setattr(source, "connect", fleet.connect)
+    return fleet
+
+
+@pytest.fixture
+async def visitor(fleet: Fleet, tmp_path: Path) -> AsyncIterator[Visitor]:
+    async with visiting(tmp_path / "kfctl.json") as found:
+        yield found
+
+
+async def test_only_a_ticket_buys_a_session_and_only_once(visitor: Visitor) -> None:
     async def status(path: str, bearer: str) -> int:
         return (await visitor.http.get(path, headers={"Authorization": f"Bearer {bearer}".strip()})).status_code
 
@@ -74,7 +81,7 @@ async def test_only_a_ticket_buys_a_session_and_only_once(visitor: Visitor, fake
         401,
     ]
     assert (await visitor.http.get("/api/session")).status_code == 401  # a session cannot buy another one
-    assert fake.asked == []
+    assert not visitor.source.live.started
 
 
 def test_a_ticket_expires() -> None:
@@ -114,17 +121,23 @@ def test_the_server_listens_on_loopback_and_refuses_a_port_in_use() -> None:
             server.listen(listener.getsockname()[1])
 
 
-async def test_more_tabs_cause_no_more_calls(visitor: Visitor, fake: FakeFleet) -> None:
-    await asyncio.gather(*(visitor.state(view) for view in ("overview", "hosts", "etcd") * 10))
-    calls = Counter(name for name, _ in fake.asked if name not in ("WatchEvents", "RenewIdentity"))
-    assert calls == {"GetOverview": 3, "GetEtcdStatus": 1}
-    assert sum(each.check_health for each in fake.requests("GetOverview")) == 1
+def test_more_tabs_cause_no_more_calls(cluster, monkeypatch):
+    async def open_tabs():
+        async with visiting(cluster.admin_config) as visitor:
+            return await asyncio.gather(*(visitor.state(view) for view in ("overview", "hosts", "etcd") * 10))
+
+    monkeypatch.setattr(source, "SAMPLE", 1)  # as in a large fleet, the list of hosts needs a call of its own
+    requests = calls.record(cluster, "GetOverview", "GetEtcdStatus")
+    assert cluster.do(open_tabs)[0]["states"] == [["Ready", 3]]
+    counts = Counter(type(request).__name__ for request in requests)
+    assert counts == {"GetOverviewRequest": 3, "GetEtcdStatusRequest": 1}
+    assert sum(getattr(request, "check_health", False) for request in requests) == 1
 
 
-async def test_no_view_has_settings_or_fails_on_odd_parameters(visitor: Visitor, fake: FakeFleet) -> None:
-    assert fake.overview.cluster is not None
+async def test_no_view_has_settings_or_fails_on_odd_parameters(visitor: Visitor, fleet: Fleet) -> None:
+    assert fleet.whole.cluster is not None
     components = {"etcd": ComponentSettings(extra_args={"token": "planted-secret"})}
-    fake.overview = replace(fake.overview, cluster=replace(fake.overview.cluster, components=components))
+    fleet.whole = replace(fleet.whole, cluster=replace(fleet.whole.cluster, components=components))
     names = "overview findings hosts host operations operation addresses etcd certificates events unknown"
     for view in names.split():
         for odd in ("", "-1", "9" * 5000, "\0(", "999"):
@@ -136,8 +149,8 @@ async def test_no_view_has_settings_or_fails_on_odd_parameters(visitor: Visitor,
     assert (last["page"]["number"], last["hosts"][-1]["name"]) == (3, "w120")
 
 
-async def test_a_host_that_fails_the_health_check_is_not_ready_anywhere(visitor: Visitor, fake: FakeFleet) -> None:
-    fake.health = ClusterHealth((Finding("NodeNotReady", "the node is not Ready", hosts=("w110",)),))
+async def test_a_host_that_fails_the_health_check_is_not_ready_anywhere(visitor: Visitor, fleet: Fleet) -> None:
+    fleet.health = ClusterHealth((Finding("NodeNotReady", "the node is not Ready", hosts=("w110",)),))
     await visitor.state()
     state = await visitor.state("hosts", state="NotReady")
     assert (state["verdict"]["kind"], state["states"]) == ("unhealthy", [["NotReady", 1], ["Ready", 119]])
@@ -145,19 +158,19 @@ async def test_a_host_that_fails_the_health_check_is_not_ready_anywhere(visitor:
     assert (await visitor.state("host", name="w110"))["view"]["host"]["state"] == "NotReady"
 
 
-async def test_hosts_fail_and_recover_between_two_health_checks(visitor: Visitor, fake: FakeFleet) -> None:
-    fake.change("w100", connected=False)
+async def test_hosts_fail_and_recover_between_two_health_checks(visitor: Visitor, fleet: Fleet) -> None:
+    fleet.change("w100", connected=False)
     assert (await visitor.state())["verdict"]["kind"] == "unhealthy"
-    fake.change("w100", connected=True)
-    fake.change("w101", connected=False)
+    fleet.change("w100", connected=True)
+    fleet.change("w101", connected=False)
     visitor.source.live.ended = 0.0
     findings = (await visitor.state("findings"))["view"]["findings"]
     assert [each["host"] for each in findings if each["severity"] == "error"] == ["w101"]
 
 
-async def test_a_mass_failure_is_counted_in_full_but_not_listed(visitor: Visitor, fake: FakeFleet) -> None:
+async def test_a_mass_failure_is_counted_in_full_but_not_listed(visitor: Visitor, fleet: Fleet) -> None:
     names = tuple(f"w{number}" for number in range(11, 121))
-    fake.health = ClusterHealth((Finding("NodeNotReady", "the nodes are not Ready", hosts=names),))
+    fleet.health = ClusterHealth((Finding("NodeNotReady", "the nodes are not Ready", hosts=names),))
     state = await visitor.state()
     assert state["states"] == [["NotReady", 110], ["Ready", 10]]
     assert (len(state["view"]["findings"][0]["hosts"]), state["view"]["findings"][0]["hostsTotal"]) == (8, 110)
@@ -169,19 +182,25 @@ async def test_an_old_health_check_proves_nothing(visitor: Visitor) -> None:
     assert (await visitor.state())["verdict"]["kind"] == "checking"
 
 
-async def test_old_data_stays_with_the_reason(visitor: Visitor, coordinator: Running, tmp_path: Path) -> None:
-    await visitor.state()
-    good = coordinator.operator()
-    for operator, expected in (
-        (replace(good, address="127.0.0.1:1"), "unreachable"),
-        (replace(good, identity=coordinator.fake.ca.expired("alice")), "refused"),
-        (good, "live"),
-    ):
-        credentials.save(tmp_path / "kfctl.json", operator)
-        await visitor.source.close()
-        visitor.make_due()
-        state = await visitor.state()
-        assert (state["connection"]["state"], state["states"]) == (expected, [["Ready", 120]])
+def test_old_data_stays_with_the_reason(cluster):
+    config, good = cluster.admin_config, credentials.read(cluster.admin_config)
+    expired = credentials.admitted(good.address, aged(good.identity, cluster.coordinator.pki.fleet_ca, days_left=-1))
+
+    async def visit():
+        async with visiting(config) as visitor:
+            await visitor.state()
+            for operator, expected in (
+                (replace(good, address="192.0.2.99:7444"), "unreachable"),
+                (expired, "refused"),
+                (good, "live"),
+            ):
+                credentials.save(config, operator)
+                await visitor.source.close()
+                await asyncio.sleep(source.REFUSED_S + 1)
+                state = await visitor.state()
+                assert (state["connection"]["state"], state["states"]) == (expected, [["Ready", 3]])
+
+    cluster.do(visit)
 
 
 def test_the_vendored_libraries_are_unchanged_and_have_licenses(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from kfctl.actions.hosts import reset_local
 from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 from kfctl.local import coordinator_setup, this_host
-from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
+from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.firewall.rules import COORDINATOR, RuleSet
 from kubefort.model import document
 from kubefort.model.hosts.spec import Node, NodeSpec
@@ -16,7 +16,7 @@ from kubefort.pki.identity import Identity
 from kubefort.system import paths
 
 from tests.support.kfctl.cli import fake_binary
-from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running
+from tests.support.kfctl.identities import aged, new_ca, of_another_cluster
 
 IS_ACCEPTED = coordinator_setup._is_accepted
 
@@ -49,7 +49,7 @@ def fake_setup(directory: Path, ca: str) -> None:
 
 
 async def test_repeated_setup_keeps_operator_credentials(binaries: Path, tmp_path: Path, answering: None) -> None:
-    ca = CertificateAuthority().pem
+    ca = new_ca().certificate
     fake_setup(binaries, ca)
     fake_binary(binaries, "systemctl", "exit 0")
     config = tmp_path / "kfctl.json"
@@ -67,9 +67,9 @@ async def test_credentials_from_earlier_coordinator_are_replaced(
 ) -> None:
     fake_binary(binaries, "systemctl", "exit 0")
     config = tmp_path / "kfctl.json"
-    fake_setup(binaries, CertificateAuthority().pem)
+    fake_setup(binaries, new_ca().certificate)
     old = await coordinator_setup.coordinator("10.0.0.1", config)
-    newer = CertificateAuthority().pem
+    newer = new_ca().certificate
     fake_setup(binaries, newer)
     who = await coordinator_setup.coordinator("10.0.0.1", config)
     assert who.identity.key != old.identity.key
@@ -77,21 +77,18 @@ async def test_credentials_from_earlier_coordinator_are_replaced(
 
 
 @pytest.mark.parametrize("how", ["expired", "revoked", "good"])
-async def test_expired_or_revoked_credentials_are_replaced(
-    binaries: Path, tmp_path: Path, answering: None, monkeypatch: pytest.MonkeyPatch, how: str
-) -> None:
+def test_expired_or_revoked_credentials_are_replaced(cluster, binaries, answering, monkeypatch, how):
     monkeypatch.setattr(coordinator_setup, "_is_accepted", IS_ACCEPTED)
-    fake = FakeCoordinator()
-    with Running(fake) as running:
-        fake_binary(binaries, "systemctl", "exit 0")
-        fake_setup(binaries, fake.ca.pem)
-        config = tmp_path / "kfctl.json"
-        fake.ca.days_used, fake.ca.days_left = (10, -1) if how == "expired" else (0, 365)
-        old = running.operator("root@cp1")
+    ca, config = cluster.coordinator.pki.fleet_ca, cluster.add_operator("alice", "admin")
+    fake_binary(binaries, "systemctl", "exit 0")
+    fake_setup(binaries, ca.certificate)
+    old = credentials.read(config)
+    if how == "expired":
+        old = Operator(old.address, aged(old.identity, ca, days_left=-1))
         credentials.save(config, old)
-        if how == "revoked":
-            fake.failures["GetOverview"] = Refused("root@cp1 not found")
-        assert (await coordinator_setup.coordinator("10.0.0.1", config) == old) is (how == "good")
+    if how == "revoked":
+        cluster.call("RevokeOperator", name="alice")
+    assert (cluster.do(coordinator_setup.coordinator("10.0.0.1", config)) == old) is (how == "good")
 
 
 async def test_setup_fails_if_coordinator_is_not_installed(binaries: Path, tmp_path: Path, answering: None) -> None:
@@ -143,7 +140,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, binaries: Path) -> Pa
     ):
         monkeypatch.setattr(paths, name, tmp_path / value)
     monkeypatch.setattr(this_host, "require_root", lambda _: None)
-    CertificateAuthority().identity("w1").save(paths.IDENTITY)
+    of_another_cluster("w1").save(paths.IDENTITY)
     spec = NodeSpec(7, Cluster("v1.36.2"), Node("w1", "10.0.0.2", "worker"), "node", paused_until=9e9)
     paths.SPEC.write_bytes(document.encode(spec))
     paths.AGENT_CONFIG.write_text("coordinator: [10.0.0.1:7444]\n")

@@ -5,12 +5,10 @@ import pytest
 from kfctl.output.certificates import page, rows
 from kubefort.errors import Refused
 from kubefort.model.hosts.status import CertificateState, Facts, NodeStatus
-from kubefort.model.operations.operation import RotateArguments
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.support.kfctl import calls
 from tests.support.kfctl.fixes import findings
 
 DAY = 86400.0
@@ -57,11 +55,9 @@ def test_doctor_reports_certificates_that_need_action(certificate: CertificateSt
     assert [each[: len(what)] for each in summaries] == ([what] if what else [])
 
 
-def test_rotate_ca_sends_its_flags(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.states = [operation("succeeded", warnings=("the API is unavailable",))]
-    result = kfctl("certs", "rotate", "ca", "--ca=etcd", "--until=accept")
-    assert (result.exit_code, "Warning: the API is unavailable." in result.stderr) == (0, True), result.output
-    (request,) = fake.requests("StartOperation")
-    assert request.kind == "rotate"
-    assert msgspec.json.decode(request.arguments, type=RotateArguments) == RotateArguments(("etcd",), "accept")
-    assert RotateArguments(("etcd",), "accept").pods == "restart"
+def test_rotate_ca_sends_its_flags(cluster):
+    result = cluster.kfctl("certs rotate ca --ca=etcd --until=accept")
+    warning = cluster.operation("rotate").warnings[0]
+    assert (result.exit_code, f"Warning: {warning}." in result.stderr) == (0, True), result.output
+    stored = calls.stored_arguments(cluster, "rotate")
+    assert (stored.keys, stored.until, stored.pods) == (("etcd",), "accept", "restart")

@@ -1,16 +1,18 @@
 """The `-o json` output of every command has the shape in docs/reference/json-output.txt, which scripts rely on."""
 
 import json
+import os
 import re
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import click
 import msgspec
-import pytest
 from kfctl.actions.adoption import adopt
 from kfctl.actions.adoption.adopt_config import KubeadmState
+from kfctl.api.client import Client
 from kfctl.cli import exit_codes
-from kfctl.local import probes, this_host
+from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.log import LogLine
 from kubefort.model.hosts.status import (
     BgpFailure,
@@ -25,7 +27,7 @@ from kubefort.model.hosts.status import (
     Pending,
 )
 from kubefort.model.network.vip import VipStatus
-from kubefort.model.operations.operation import EtcdStep, Loss, OperationState, PhaseState, Plan
+from kubefort.model.operations.operation import Loss, OperationState, PhaseState, RestartArguments
 from kubefort.model.operations.power_record import Fence, PowerRecord
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
@@ -39,14 +41,19 @@ from kubefort.model.reports.overview import (
     SnapshotOverview,
 )
 from kubefort.model.reports.power_refusal import PowerRefusal
-from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, HostEntry, VirtualIP
-from kubefort.pki import identity
-from kubefort.system import paths
+from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, VirtualIP
+from kubefort.model.settings.power import PowerReading
 
+from tests.explore.bundles import bundle
+from tests.explore.objects import pod
+from tests.support.cluster_file import HEAD
+from tests.support.kfctl import calls
+from tests.support.kfctl.bundles import run_added_bundles
 from tests.support.kfctl.cli import COMMANDS as ALL
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, Running, operation
 from tests.support.kfctl.kubeadm import found as kubeadms
+from tests.support.kfctl.logs import log_of
+from tests.support.kfctl.machine import Machine
+from tests.support.kfctl.overviews import operation
 from tests.support.paths import REPOSITORY
 from tests.support.vip.status import ACTIVE
 
@@ -55,12 +62,12 @@ OWN_FORM = {"config print-defaults", "config schema", "config view", "kubeconfig
 """These commands print a document in another format."""
 
 COMMANDS = {
-    "init": "--dry-run",
-    "join": "127.0.0.1:PORT --token abcdef.0123456789abcdef --ca-cert-hash PIN --dry-run",
+    "init": "--kubernetes-version v1.36.2 --dry-run",
+    "join": "192.0.2.254 --token TOKEN --ca-cert-hash PIN --dry-run",
     "adopt": "--dry-run",
     "token create": "",
     "token list": "",
-    "token delete": "abcdef",
+    "token delete": "TOKEN",
     "status": "",
     "nodes": "",
     "node cordon": "w1",
@@ -75,8 +82,8 @@ COMMANDS = {
     "node power off": "w1 --yes",
     "node power cycle": "w1 --yes",
     "node fence": "w1 --yes",
-    "node remove": "cp1 --replace-with cp4 --yes",
-    "node revoke": "cp1 --yes",
+    "node remove": "w1 --replace-with w4 --yes",
+    "node revoke": "w2 --yes",
     "node readmit": "cp1",
     "node pause": "cp1 --duration 2h",
     "node unpause": "cp1",
@@ -92,16 +99,16 @@ COMMANDS = {
     "doctor": "",
     "support-bundle": "cp1 w9",
     "operation list": "",
-    "operation watch": "op-1",
-    "operation pause": "op-1",
-    "operation abort": "op-1",
-    "operation resume": "op-1",
+    "operation watch": "OPERATION",
+    "operation pause": "OPERATION",
+    "operation abort": "OPERATION",
+    "operation resume": "OPERATION",
     "certs list": "",
     "certs renew": "--host cp1",
     "certs csr": "",
     "certs import": "signed.crt",
     "certs rotate": "ca",
-    "upgrade plan": "v1.36.3 --multi-minor",
+    "upgrade plan": "v1.36.3",
     "upgrade apply": "v1.36.3 --yes",
     "upgrade status": "",
     "upgrade rollback": "--yes",
@@ -111,7 +118,7 @@ COMMANDS = {
     "bundle add": "bundle",
     "verify": "bundle",
     "bundle list": "",
-    "etcd snapshot save": "",
+    "etcd snapshot save": "before",
     "etcd snapshot add": "snapshot.db",
     "etcd snapshot list": "",
     "etcd snapshot verify": "before",
@@ -126,14 +133,27 @@ COMMANDS = {
     "operator request": "",
     "operator create": "alice --csr alice.csr",
     "operator accept": "alice.json",
-    "operator set-role": "alice viewer",
-    "audit": "",
-    "operator revoke": "admin@laptop --yes",
+    "operator set-role": "carol viewer",
+    "audit": "--limit=1",
+    "operator revoke": "bob --yes",
     "reset": "--dry-run",
     "version": "",
     "accept-data": "cp1 --yes",
-    "address reconnect": "127.0.0.1:PORT --dry-run",
+    "address reconnect": "192.0.2.254 --dry-run",
 }
+FIRST = ("bundle add",)
+LAST = ("etcd snapshot delete", "node revoke", "shutdown")
+"""The commands that others depend on, and those that take away what others need."""
+ON_MACHINES = {"init": "new", "join": "new", "adopt": "new", "reset": "new", "address reconnect": "w1"}
+SHOW_THE_OVERVIEW = {
+    *("status", "nodes", "vip status", "plan", "doctor", "operation list", "certs list", "certs csr"),
+    *("upgrade status", "etcd snapshot list"),
+}
+WITH_A_STAND_IN = {
+    *("address set", "node power on", "node power off", "node power cycle", "node fence", "node remove", "vip move"),
+    *("etcd rebuild", "certs import", "certs rotate", "self-upgrade", "etcd snapshot add", "accept-data"),
+}
+"""Their operations need BMCs, packages, further hosts or an hour. kfctl prints every operation in the same way."""
 
 
 DOCUMENTS: tuple[type[msgspec.Struct], ...] = (
@@ -165,32 +185,8 @@ def documents(text: str) -> list[object]:
         return [json.loads(line) for line in text.splitlines()]
 
 
-@pytest.fixture
-def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Set up a cluster for which every command has output."""
-
-    async def here(*_: object, **__: object) -> str:
-        return "127.0.0.1"
-
-    async def read_cluster() -> KubeadmState:
-        return kubeadms()
-
-    async def local_state() -> probes.LocalState:
-        return probes.LocalState("cp1", "single")
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(probes, "local_state", local_state)
-    monkeypatch.setenv("KUBE_EDITOR", "cp changed.yaml")
-    for name in ("RUN", "INCOMING", "DATABASE", "REPLICA"):
-        monkeypatch.setattr(paths, name, tmp_path / name)
-    monkeypatch.setattr(adopt, "_read_cluster", read_cluster)
-    monkeypatch.setattr(this_host, "require_root", lambda _: None)
-    Path("signed.crt").write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----")
-    monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
-    monkeypatch.setattr(this_host, "advertise_address", here)
-    monkeypatch.setattr(paths, "IDENTITY", tmp_path / "identity")
-    monkeypatch.setattr(paths, "DATABASE", tmp_path / "kubefort.db")
-    monkeypatch.setattr(paths, "AGENT_CONFIG", tmp_path / "agent.yaml")
+def full_overview() -> Overview:
+    """Return an overview that has the optional fields which a healthy cluster leaves empty."""
     facts = Facts("cp1", "m", "10.0.0.1", ("10.0.0.1",), time=998.5)
     status = NodeStatus(
         observed_generation=3,
@@ -209,51 +205,98 @@ def world(fake: FakeCoordinator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     power = HostPower("Fenced", record=PowerRecord(fence=Fence()), refusal=PowerRefusal("Paused", "why"))
     host = msgspec.structs.replace(host, power=power)
     cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100"))
-    upgraded = operation("succeeded", kind="upgrade", warnings=("a warning",))
+    upgraded = operation(
+        "succeeded", kind="upgrade", warnings=("a warning",), losses=(Loss("emptydir", "pod default/web"),)
+    )
     saved = SnapshotOverview("before", 900.0, 901.0, 4096, 21, 20, "v1.36.2")
     asked = SigningRequest("cp1.kubelet", "kubernetes", "PEM")
-    fake.overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
+    overview = Overview("9.9.9", 1000.0, cluster, (host,), (upgraded,), "v1.35.6", (saved,), (asked,))
     backup = BackupOverview(800.0, ("pki/snapshots.key",), ("hosts",))
-    fake.overview = msgspec.structs.replace(fake.overview, backup=backup)
-    fake.health = ClusterHealth(
+    health = ClusterHealth(
         (Finding("DNSTimeout", "no DNS", "no response", (fixes.shell("ip route", host="cp1"),), ("cp1",)),)
     )
-    fake.states = [operation("succeeded", warnings=("a warning",), losses=(Loss("emptydir", "pod default/web"),))]
-    patch = EtcdStep("3.6.8", "3.6.13", "v1.36.3", "v1.36.3", reversible=True)
-    fake.plan = Plan(tuple(fake.states), ("components.etcd.extraArgs: {} becomes {}",), etcd_steps=(patch,))
-    fake.logs = {"cp1": [(LogLine(1000.0, "ready"),)]}
-    fake.events = [Event(1000.0, "w1", "Drift", "put back", "Warning", ("- a",))]
-    hosts = msgspec.to_builtins((HostEntry("cp1", "control-plane"), HostEntry("cp2", "control-plane")))
-    settings = {"apiVersion": "kubefort.dev/v1", "kind": "Cluster", "hosts": hosts}
-    Path("cluster.yaml").write_text(json.dumps(settings))
-    components = {"etcd": {"extraArgs": {"v": "4"}}}
-    Path("changed.yaml").write_text(json.dumps({**settings, "hosts": [], "components": components}))
-    Path("bundle").mkdir()
-    Path("bundle/manifest.json").write_text('{"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6", "artifacts": []}')
+    return msgspec.structs.replace(overview, backup=backup, health=health)
 
 
-@pytest.mark.usefixtures("world")
-def test_json_output_of_every_command_matches_documented_shape(
-    kfctl: Kfctl, coordinator: Running, fake: FakeCoordinator, request: pytest.FixtureRequest
-) -> None:
+def prepare(cluster, monkeypatch):
+    """Create the operators, the log, the event and the files that the commands name."""
+
+    async def read_cluster() -> KubeadmState:
+        return kubeadms()
+
+    monkeypatch.setattr(adopt, "_read_cluster", read_cluster)
+    monkeypatch.setattr(Client, "power", AsyncMock(return_value=PowerReading("on", "matches")))  # no host has a BMC
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    monkeypatch.setenv("KUBE_EDITOR", "cp edited.yaml")
+    for name in ("bob", "carol"):
+        cluster.json("token create", config=cluster.add_operator(name, "admin"))
+    cluster.host("cp1").answers["log"] = log_of([(LogLine(1000.0, "ready"),)])
+    cluster.coordinator.records.add_event(Event(cluster.now, "w1", "Drift", "put back", "Warning", ("- a",)))
+    Path("signed.crt").write_text("-----BEGIN CERTIFICATE-----\n-----END CERTIFICATE-----")
+    hosts = "hosts: [{name: cp1, role: control-plane}, {name: cp2, role: control-plane}]"
+    Path("cluster.yaml").write_text(HEAD + hosts)
+    for name, number in (("changed.yaml", 3), ("edited.yaml", 2)):  # with a loss, kfctl prints the plan first
+        settings = f"components: {{kube-apiserver: {{extraArgs: {{v: '{number}'}}}}}}"
+        Path(name).write_text(f"{HEAD}{settings}\netcdSnapshots: {{retention: {number}}}")
+    bundle(Path("bundle"), "v1.36.3", etcd="3.6.14")
+
+
+def arrange(cluster, command):
+    """Give a command something to print in each of its fields."""
+    tap = cluster.simulation.tap
+    tap.before.clear()
+    tap.after.clear()
+    run_added_bundles(cluster)
+    if command in SHOW_THE_OVERVIEW:
+        calls.answer_with(cluster, host_rows.queried(full_overview()))
+    if command in WITH_A_STAND_IN:
+        calls.run_a_label_instead(cluster)
+    if command in ("apply", "config edit", "upgrade rollback"):
+        for rpc in ("StartOperation", "WatchOperation"):
+            calls.edit_answers(cluster, rpc, "operation", lambda state: {**state, "warnings": ["a warning"]})
+    if command == "plan":
+        cluster.api.patch("nodes", cluster.node("w1"), {"metadata": {"labels": {"disk": None}}})
+    if command == "operation pause":
+        cluster.start("restart", RestartArguments("kubelet"))
+    if command == "upgrade plan":
+        cluster.api.add(pod("web", "w2", volumes=[{"name": "cache", "emptyDir": {}}]))
+    if command == "operator set-role":
+        cluster.wait(1)  # `audit` then shows its entry as the newest
+
+
+def run(cluster, command):
+    """Run a command with its arguments in COMMANDS, on the machine that it is for."""
+    line = f"{command} -o json {COMMANDS[command]}".replace("PIN", cluster.coordinator.pki.ca_cert_hash)
+    if "TOKEN" in line:
+        line = line.replace("TOKEN", cluster.json("token create")["token"])
+    line = line.replace("OPERATION", cluster.operation().id)
+    if command in ("operator request", "operator accept"):
+        return cluster.kfctl(line, config=Path("new.json"))
+    if command == "backup":
+        return cluster.kfctl(line)
+    if command in ON_MACHINES:
+        return Machine(cluster, ON_MACHINES[command]).kfctl(line)
+    return cluster.kfctl_on("coordinator", line)
+
+
+def test_json_output_of_every_command_matches_documented_shape(cluster, tmp_path, monkeypatch, request):
     assert set(COMMANDS) == set(ALL) - OWN_FORM - {"dashboard"}  # it never exits; its own tests read its JSON
-    found, seen = [], dict[str, str]()
-    for command, more in COMMANDS.items():
-        typed = more.replace("PORT", str(coordinator.enrolment_port)).replace(
-            "PIN", identity.certificate_hash(fake.ca.pem)
-        )
-        own = ("--kfctl-config", "new.json") if command in ("operator request", "operator accept") else ()
-        if command == "address reconnect":  # the commands before it need a host that has not joined
-            fake.ca.identity("cp1").save(paths.IDENTITY)
-            paths.AGENT_CONFIG.write_text(f"coordinator: [192.0.2.9:{coordinator.port}]")
-        result = kfctl(*own, *command.split(), "-o", "json", *typed.split())
+    monkeypatch.chdir(tmp_path)
+    prepare(cluster, monkeypatch)
+    outputs = {}
+    for command in (*FIRST, *(name for name in COMMANDS if name not in FIRST + LAST), *LAST):
+        arrange(cluster, command)
+        result = run(cluster, command)
+        assert result.stdout, (command, result.stderr)
         if command == "operator request":
             Path("alice.csr").write_text(json.loads(result.stdout)["csr"])
         elif command == "operator create":
             Path("alice.json").write_text(result.stdout)
-        assert result.exception is None or isinstance(result.exception, SystemExit), (command, result.exception)
-        assert result.stdout, (command, result.stderr)
-        shapes = dict.fromkeys(shape(each, seen) for each in documents(result.stdout))
+        outputs[command] = documents(result.stdout)
+
+    found, seen = [], dict[str, str]()
+    for command in COMMANDS:
+        shapes = dict.fromkeys(shape(each, seen) for each in outputs[command])
         found += [f"kfctl {command}", *(f"    {each}" for each in shapes)]
     text = "\n".join((*found, "", *(f"{name}\n    {inside}" for name, inside in sorted(seen.items())), ""))
     build = request.config.rootpath / "build" / PUBLISHED.name

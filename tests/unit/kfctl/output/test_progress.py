@@ -12,7 +12,7 @@ from kubefort.model.operations.phases import with_phases
 from msgspec.structs import replace
 
 from tests.support.kfctl.cli import json_lines
-from tests.support.kfctl.fake_coordinator import operation
+from tests.support.kfctl.overviews import operation
 
 
 class Notes:

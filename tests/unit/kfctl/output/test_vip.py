@@ -1,17 +1,17 @@
-import json
 from typing import Any
 
 import msgspec
 import pytest
+from kfctl.output.formatting import with_defaults
 from kfctl.output.vip import document, page
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.network.vip import ForeignRouter, HealthStatus, VipStatus, status_of
-from kubefort.model.operations.operation import VipMoveArguments
+from kubefort.model.reports.health import HostHealth
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster, VirtualIP
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator, operation
+from tests.explore import orders
+from tests.support.kfctl import calls
 from tests.support.kfctl.fixes import findings
 from tests.support.vip.status import ACTIVE, BACKUP
 
@@ -84,49 +84,49 @@ def test_page_shows_why_etcd_is_unhealthy() -> None:
         assert f"  cp2: etcd is unhealthy: {why}" in seen.splitlines()
 
 
-@pytest.mark.parametrize(
-    ("hosts", "line"),
-    [
-        ((host("cp1", BACKUP), host("cp2", BACKUP)), "none"),
-        ((host("cp1", ACTIVE), host("cp2", ACTIVE)), "cp1 and cp2"),
-    ],
-)
-def test_zero_or_two_holders_exit_with_1(
-    kfctl: Kfctl, fake: FakeCoordinator, hosts: tuple[HostOverview, ...], line: str
-) -> None:
-    fake.overview = overview(*hosts)
-    result = kfctl("vip", "status")
-    assert f"Holder          {line}\n" in result.output
-    assert result.exit_code == 1
+def report_vip(cluster, **fields_by_host):
+    """Have hosts report these fields of NodeStatus."""
+    for name, fields in fields_by_host.items():
+        cluster.host(name).edit_status = lambda _, status, fields=fields: msgspec.structs.replace(status, **fields)
+    cluster.wait(15)
+
+
+def test_zero_or_two_holders_exit_with_1(simulate):
+    cluster = simulate(3, 2)
+    assert cluster.kfctl("vip status").exit_code == 0
+    for state, line in ((BACKUP, "none"), (ACTIVE, "cp1 and cp2")):
+        report_vip(cluster, cp1={"vip": msgspec.to_builtins(state)}, cp2={"vip": msgspec.to_builtins(state)})
+        result = cluster.kfctl("vip status")
+        assert f"Holder          {line}\n" in result.output
+        assert result.exit_code == 1
 
 
 @pytest.mark.parametrize(("connected", "code"), [(True, 0), (False, 1)])
-def test_an_unknown_holder_exits_like_status(kfctl: Kfctl, fake: FakeCoordinator, connected: bool, code: int) -> None:
-    silent = host("cp1", None, connected=connected)
-    assert silent.status is not None
-    silent = msgspec.structs.replace(silent, status=msgspec.structs.replace(silent.status, vip_unknown=True))
-    fake.overview = overview(silent, host("cp2", BACKUP))
-    result = kfctl("vip", "status")
+def test_an_unknown_holder_exits_like_status(simulate, connected, code):
+    cluster = simulate(3, 2)
+    report_vip(cluster, cp1={"vip": {}, "vip_unknown": True})
+    cluster.host("cp1").answers["health"] = orders.health(HostHealth(vip_unknown=True))
+    if not connected:
+        cluster.stop_agent("cp1")
+    result = cluster.kfctl("vip status")
     assert "Holder          unknown\n" in result.output
-    assert result.exit_code == kfctl("status").exit_code == code
+    assert result.exit_code == cluster.kfctl("status").exit_code == code
 
 
-def test_json_output_has_holder_and_hosts(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = overview(host("cp1", ACTIVE), host("cp2", None))
-    result = kfctl("vip", "status", "-o", "json")
-    assert result.exit_code == 0
-    printed = json.loads(result.output)
+def test_json_output_has_holder_and_hosts(cluster):
+    assert cluster.json("vip status")["holder"] == "cp1"
+    printed = with_defaults(document(overview(host("cp1", ACTIVE), host("cp2", None))))
     assert (printed["address"], printed["holder"], printed["holders"]) == ("10.0.0.100", "cp1", ["cp1"])
     assert printed["hosts"][0]["status"]["lost"] == 3
     assert printed["hosts"][0]["clockOffset"] == 0.5
     assert printed["hosts"][1] == {"name": "cp2", "connected": True, "clockOffset": 0.5, "status": None}
 
 
-def test_status_succeeds_without_vip(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = overview(host("cp1", None), vip=False)
-    result = kfctl("vip", "status")
+def test_status_succeeds_without_vip(simulate):
+    cluster = simulate(1, 0, vip=None)
+    result = cluster.kfctl("vip status")
     assert (result.exit_code, result.output) == (0, "The cluster has no virtual IP.\n")
-    assert document(fake.overview)["address"] == ""
+    assert cluster.json("vip status")["address"] == ""
 
 
 def test_status_from_another_version_still_shows_holder() -> None:
@@ -141,31 +141,22 @@ def test_status_from_another_version_still_shows_holder() -> None:
     assert known == ACTIVE
 
 
-@pytest.mark.parametrize(
-    ("arguments", "kind"),
-    [("vip move cp2", "vip-move"), ("vip move", "vip-move"), ("certs rotate vip-key", "vip-rotate-key")],
-)
-def test_move_and_rotate_key_start_and_follow_an_operation(
-    kfctl: Kfctl, fake: FakeCoordinator, arguments: str, kind: str
-) -> None:
-    fake.states = [operation("running"), operation("succeeded")]
-    result = kfctl(*arguments.split())
-    assert result.exit_code == 0, result.output
-    (request,) = fake.requests("StartOperation")
-    assert request.kind == kind
-    if arguments.endswith("cp2"):
-        assert msgspec.json.decode(request.arguments, type=VipMoveArguments).host == "cp2"
-    else:
-        assert request.arguments == b"{}"
+def test_move_and_rotate_key_start_and_follow_an_operation(simulate):
+    cluster = simulate(3, 2)
+    assert (cluster.kfctl("vip move cp3").exit_code, cluster.json("vip status")["holder"]) == (0, "cp3")
+    assert cluster.kfctl("vip move").exit_code == 0
+    assert cluster.json("vip status")["holder"] in ("cp1", "cp2")
+    keys = cluster.host("cp1").applied.vip_keys
+    assert cluster.kfctl("certs rotate vip-key").exit_code == 0
+    assert set(keys).isdisjoint(cluster.host("cp1").applied.vip_keys)
 
 
-@pytest.mark.parametrize("command", ["vip move", "certs rotate vip-key"])
-def test_a_dry_run_lists_the_phases(kfctl: Kfctl, fake: FakeCoordinator, command: str) -> None:
-    fake.states = [operation()]
-    result = kfctl(*command.split(), "--dry-run")
-    assert result.output == "Dry run. These steps would run:\n  Check w1\n  Prepare w1\n"
-    assert fake.requests("StartOperation")[0].dry_run
-    assert fake.requests("WatchOperation") == []
+def test_a_dry_run_lists_the_phases(simulate):
+    cluster = simulate(3, 2)
+    for command in ("vip move", "certs rotate vip-key"):
+        steps = [f"  {phase['title']}" for phase in cluster.json(f"{command} --dry-run")["phases"]]
+        assert cluster.kfctl(f"{command} --dry-run").output.splitlines() == ["Dry run. These steps would run:", *steps]
+    assert calls.started(cluster) == []
 
 
 def test_unresponsive_daemon_and_foreign_router_are_findings() -> None:

@@ -7,7 +7,7 @@ from kfctl.actions.adoption import adopt
 from kfctl.actions.adoption.adopt_config import KubeadmState
 from kubefort.model.operations.operation import RestartArguments
 
-from tests.support.kfctl.fake_coordinator import operation
+from tests.support.kfctl.overviews import operation
 
 
 def cluster(**flags: list[str]) -> KubeadmState:

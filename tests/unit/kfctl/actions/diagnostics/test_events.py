@@ -1,31 +1,32 @@
 """`kfctl events --follow` across reconnects."""
 
 import asyncio
-from pathlib import Path
+import contextlib
 
-import pytest
 from kfctl.actions.diagnostics.events import show_events
-from kfctl.api import credentials
 from kubefort.model.hosts.status import Event
-from kubefort.system.retry import within
 
-from tests.support.kfctl.fake_coordinator import Running
+from tests.support.kfctl import calls
 
 
-async def test_events_are_not_repeated_after_reconnect(
-    coordinator: Running, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    config = tmp_path / "kfctl.json"
-    credentials.save(config, coordinator.operator())
-    coordinator.fake.events = [Event(1000.0, "w1", "Drift", "first"), Event(999.5, "w2", "Drift", "second")]
-    following = asyncio.create_task(show_events(config, "", "text", follow=True))
+def test_events_are_not_repeated_after_reconnect(cluster, capsys):
+    def add(message, age_s):
+        cluster.coordinator.records.add_event(Event(cluster.now - age_s, "w1", "Drift", message))
 
-    async def until_asked_again() -> None:
-        while len(coordinator.fake.requests("WatchEvents")) < 3:
-            await asyncio.sleep(0.05)
+    async def follow():
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(30):
+                await show_events(cluster.admin_config, "w1", "text", follow=True)
 
-    await within(60, until_asked_again())
-    following.cancel()
-    await asyncio.wait({following})
+    def restart_coordinator():
+        cluster.simulation.kill_coordinator(cluster.simulation.leader)
+        cluster.simulation.start_coordinator(cluster.simulation.leader)
+
+    requests = calls.record(cluster, "WatchEvents")
+    add("<first>", 0)
+    add("<second>", 0.5)
+    cluster.later(5, restart_coordinator)
+    cluster.later(20, lambda: add("<third>", 60))
+    cluster.do(follow)
     shown = capsys.readouterr().out
-    assert (shown.count("first"), shown.count("second")) == (1, 1)
+    assert (len(requests), [shown.count(text) for text in ("<first>", "<second>", "<third>")]) == (2, [1, 1, 1])

@@ -4,97 +4,84 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 
-import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from kfctl.actions.diagnostics.logs import Lines, merged
-from kubefort.errors import Refused
-from kubefort.model import document
 from kubefort.model.hosts.log import LogLine, LogQuery
-from kubefort.model.reports.overview import HostOverview, Overview
-from kubefort.model.settings.cluster import Cluster
 from kubefort.system.retry import within
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator
+from tests.support.kfctl.logs import log_of, log_queries
 
 
-def host(name: str, *components: str) -> HostOverview:
-    modes = dict.fromkeys((*components, "kubelet"), "systemd")
-    return HostOverview(name, "control-plane", "10.0.0.1", "node", 3, True, run_modes=modes)  # type: ignore[arg-type]
-
-
-@pytest.fixture(autouse=True)
-def cluster(fake: FakeCoordinator) -> None:
-    """Give cp1 and cp2 etcd logs. w1 does not run etcd."""
-    hosts = (host("cp1", "etcd"), host("cp2", "etcd"), host("w1"))
-    fake.overview = Overview("9.9.9", 1000.0, Cluster("v1.36.2"), hosts)
-    fake.logs = {
+@pytest.fixture
+def cluster(simulate):
+    """Give cp1 and cp2 a log. That of the other hosts is empty, and the workers do not run etcd."""
+    cluster = simulate(3, 2)
+    logs = {
         "cp1": [(LogLine(1.0, "one"), LogLine(4.0, "four")), (LogLine(5.5, "five"),)],
         "cp2": [(LogLine(2.0, "two"), LogLine(3.0, "three"))],
     }
+    for host in cluster.hosts:
+        host.answers["log"] = log_of(logs.get(host.name, ()))
+    return cluster
 
 
-def asked(fake: FakeCoordinator) -> dict[str, LogQuery]:
-    return {each.host: document.decode(each.query, LogQuery, "query") for each in fake.requests("ReadLog")}
-
-
-def test_lines_of_several_hosts_are_merged_and_prefixed(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    result = kfctl("logs", "etcd")
+def test_lines_of_several_hosts_are_merged_and_prefixed(cluster):
+    result = cluster.kfctl("logs etcd")
     assert result.exit_code == 0
     assert result.stdout.splitlines() == ["[cp1] one", "[cp2] two", "[cp2] three", "[cp1] four", "[cp1] five"]
-    assert asked(fake) == {"cp1": LogQuery("etcd"), "cp2": LogQuery("etcd")}
+    assert log_queries(cluster.hosts) == dict.fromkeys(("cp1", "cp2", "cp3"), LogQuery("etcd"))
 
 
-def test_lines_of_one_host_have_no_prefix(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    result = kfctl("logs", "etcd", "--host=cp1", "--tail=5", "--since=10m", "--timestamps", "-p")
+def test_lines_of_one_host_have_no_prefix(cluster):
+    result = cluster.kfctl("logs etcd --host=cp1 --tail=5 --since=10m --timestamps -p")
     assert result.stdout.splitlines() == [
         "1970-01-01T00:00:01.000000Z one",
         "1970-01-01T00:00:04.000000Z four",
         "1970-01-01T00:00:05.500000Z five",
     ]
-    assert asked(fake) == {"cp1": LogQuery("etcd", tail=5, since=400.0, previous=True)}
+    assert log_queries(cluster.hosts) == {"cp1": LogQuery("etcd", tail=5, since=cluster.now - 600, previous=True)}
 
 
-def test_json_output_has_one_document_per_line(kfctl: Kfctl) -> None:
-    result = kfctl("logs", "etcd", "--host=cp2", "-o", "json")
+def test_json_output_has_one_document_per_line(cluster):
+    result = cluster.kfctl("logs etcd --host=cp2 -o json")
     assert json.loads(result.stdout.splitlines()[0]) == {"host": "cp2", "time": 2.0, "text": "two"}
 
 
-def test_unreadable_host_does_not_hide_other_logs(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.failures["ReadLog cp2"] = Refused("the agent of cp2 is not connected", "check the agent")
-    result = kfctl("logs", "etcd")
+def test_unreadable_host_does_not_hide_other_logs(cluster):
+    cluster.stop_agent("cp2")
+    message, hint = (
+        "cannot read logs: the agent on cp2 is not connected",
+        "run `systemctl status kubefort-agent` on cp2",
+    )
+    result = cluster.kfctl("logs etcd")
     assert (result.exit_code, result.stdout) == (1, "[cp1] one\n[cp1] four\n[cp1] five\n")
-    assert result.stderr == "cp2: the agent of cp2 is not connected; check the agent\n"
-    alone = kfctl("logs", "etcd", "--host=cp2")
-    assert (alone.exit_code, alone.stderr) == (1, "error: the agent of cp2 is not connected\n  check the agent\n")
+    assert result.stderr == f"cp2: {message}; {hint}\n"
+    alone = cluster.kfctl("logs etcd --host=cp2")
+    assert (alone.exit_code, alone.stderr) == (4, f"error: {message}\n  {hint}\n")
 
 
-def test_empty_log_is_reported_on_stderr(kfctl: Kfctl) -> None:
-    result = kfctl("logs", "kubelet", "--host=w1")
+def test_empty_log_is_reported_on_stderr(cluster):
+    result = cluster.kfctl("logs kubelet --host=w1")
     assert (result.exit_code, result.stdout) == (0, "")
     assert "kubelet on w1" in result.stderr
 
 
-@pytest.mark.parametrize(
-    ("arguments", "code", "words"),
-    [
-        ("logs coredns", 1, "coredns\n  use one of etcd, kubelet"),
+def test_invalid_arguments_are_rejected(cluster):
+    for arguments, code, words in (
+        ("logs coredns", 1, "coredns\n  use one of containerd, etcd, "),
         ("logs etcd -f -p", 2, "--follow and --previous"),
         ("logs etcd --tail=-2", 2, "-2 is not in the range"),
         ("logs etcd --since=soon", 2, "'--since'"),
-    ],
-)
-def test_invalid_arguments_are_rejected(kfctl: Kfctl, arguments: str, code: int, words: str) -> None:
-    result = kfctl(*arguments.split())
-    assert result.exit_code == code
-    assert words in result.stderr
+    ):
+        result = cluster.kfctl(arguments)
+        assert result.exit_code == code
+        assert words in result.stderr
 
 
-def test_logs_fails_without_hosts(kfctl: Kfctl, fake: FakeCoordinator) -> None:
-    fake.overview = msgspec.structs.replace(fake.overview, hosts=())
-    assert "no hosts" in kfctl("logs", "etcd").stderr
+def test_logs_fails_without_hosts(simulate):
+    assert "no hosts" in simulate(0, 0).kfctl("logs etcd").stderr
 
 
 async def batched(lines: Lines, size: int) -> AsyncIterator[Lines]:

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from kfctl.actions.diagnostics import support_bundle
 from kfctl.api.client import Client
+from kubefort.diagnosis.host_rows import queried
 from kubefort.model import document
 from kubefort.model.hosts import support
 from kubefort.model.hosts.log import LogLine, LogQuery
@@ -17,20 +18,21 @@ from kubefort.model.hosts.status import Facts, NodeStatus
 from kubefort.model.hosts.support import SupportPart
 from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.reports.overview import HostOverview, Overview
-from kubefort.model.settings.cluster import Cluster
+from kubefort.model.settings.cluster import Cluster, HostEntry
 from kubefort.system import paths
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from msgspec.structs import replace
 
 from tests.support import planted
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import FakeCoordinator
+from tests.support.kfctl import calls
+from tests.support.kfctl.logs import log_of
 
 
-def host(name: str, role: str = "worker", *, connected: bool = True, converged: bool = True) -> HostOverview:
-    status = NodeStatus(1, converged, Facts(name, name, "10.0.0.1"))
-    return HostOverview(name, role, "10.0.0.1", "node", 1, connected, 1000.0, status, labels={"name": name[:2]})
+def worker(name: str) -> HostOverview:
+    status = NodeStatus(1, True, Facts(name, name, "10.0.0.1"))
+    return HostOverview(name, "worker", "10.0.0.1", "node", 1, True, 1000.0, status)
 
 
 def part(name: str, text: str) -> tuple[LogLine, ...]:
@@ -43,40 +45,43 @@ def empty_host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def collect(kfctl: Kfctl, *arguments: str) -> tuple[dict[str, str], Any]:
-    result = kfctl("support-bundle", "--output-file=out.tar.gz", *arguments)
+def collect(cluster, *arguments: str) -> tuple[dict[str, str], Any]:
+    result = cluster.kfctl_on("coordinator", "support-bundle", "--output-file=out.tar.gz", *arguments)
     assert result.exit_code == 0, result.output
     assert Path("out.tar.gz").stat().st_mode & 0o777 == 0o600
     files = planted.read(Path("out.tar.gz"))
+    Path("out.tar.gz").unlink()
     return files, json.loads(files["index.json"])
 
 
-@pytest.mark.parametrize(
-    ("arguments", "chosen", "problems"),
-    [
+def test_hosts_are_chosen_and_bounded(simulate):
+    workers = ("dead0", "dead1", "dead2", "ok0", "ok1", "sick")
+    entries = [HostEntry(name, "worker", labels={"name": name[:2]}) for name in workers]
+    cluster = simulate(hosts=(HostEntry("cp1", "control-plane"), *entries))
+    for host in cluster.hosts:
+        host.answers["log"] = log_of([part("logs/kubelet.log", "started\n")])
+    cluster.host("sick").edit_status = lambda _, status: replace(status, converged=False)
+    cluster.stop_agent(*workers[:3])
+    cluster.wait(15)
+    for arguments, chosen, problems in (
         ("--max-hosts=4", ["cp1", "sick", "dead0", "dead1"], 1),
-        ("ok3 typo", ["ok3"], 1),
+        ("ok1 typo", ["ok1"], 1),
         ("--selector=name=si", ["sick"], 0),
         ("--selector=name=no", [], 1),
-    ],
-)
-def test_hosts_are_chosen_and_bounded(
-    kfctl: Kfctl, fake: FakeCoordinator, arguments: str, chosen: list[str], problems: int
-) -> None:
-    hosts = [*(host(f"dead{n}", connected=False) for n in range(30)), *(host(f"ok{n}") for n in range(30))]
-    hosts += [host("sick", converged=False), host("cp1", "control-plane")]
-    fake.overview = Overview("0.1.0", 1000.0, Cluster("v1.34.3"), tuple(hosts))
-    index = collect(kfctl, *arguments.split())[1]
-    assert ([each["name"] for each in index["hosts"]], len(index["problems"])) == (chosen, problems)
-    assert sorted(each.host for each in fake.requests("ReadLog")) == sorted(chosen)
+    ):
+        requests = calls.record(cluster, "ReadLog")
+        files, index = collect(cluster, *arguments.split())
+        assert ([each["name"] for each in index["hosts"]], len(index["problems"])) == (chosen, problems)
+        assert sorted(request.host for request in requests) == sorted(chosen)
+        sent = {name.split("/")[1] for name in files if name.endswith("/logs/kubelet.log")}
+        assert sent == set(chosen) - set(workers[:3])
 
 
-@pytest.mark.parametrize(("host_timeout", "flags"), [(0.3, ()), (90.0, ("--timeout=3s",))])
-def test_slow_and_hostile_hosts_do_not_fail_or_shape_the_archive(
-    kfctl: Kfctl, fake: FakeCoordinator, monkeypatch: pytest.MonkeyPatch, host_timeout: float, flags: tuple[str, ...]
-) -> None:
+@pytest.mark.parametrize("flags", [(), ("--timeout=3s",)])
+def test_slow_and_hostile_hosts_do_not_fail_or_shape_the_archive(cluster, monkeypatch, flags):
+    """The coordinator is hostile too: a real one lets no such name or stream through."""
     names = ["../up", "endless", "garbage", "slow", *(f"ok{n}" for n in range(12))]
-    fake.overview = Overview("0.1.0", 1000.0, Cluster("v1.34.3"), tuple(map(host, names)))
+    calls.answer_with(cluster, queried(Overview("0.1.0", 1000.0, Cluster("v1.34.3"), tuple(map(worker, names)))))
     running, most = set[str](), list[int]()
 
     async def log(_: Client, name: str, query: LogQuery) -> AsyncIterator[tuple[LogLine, ...]]:
@@ -93,9 +98,10 @@ def test_slow_and_hostile_hosts_do_not_fail_or_shape_the_archive(
         await asyncio.sleep(3600 if name == "slow" else 0)
 
     monkeypatch.setattr(Client, "log", log)
-    monkeypatch.setattr(support_bundle, "HOST_TIMEOUT_S", host_timeout)
     monkeypatch.setattr(support, "MAX_HOST_BYTES", 50_000)
-    files, index = collect(kfctl, *names, *flags)
+    began = cluster.now
+    files, index = collect(cluster, *names, *flags)
+    assert cluster.now - began == pytest.approx(3 if flags else support_bundle.HOST_TIMEOUT_S, abs=1)
     assert {each["name"] for each in index["hosts"] if each["status"] == "partial"} == {"endless", "garbage", "slow"}
     wanted = {f"hosts/{name}/logs/kubelet.log" for name in ("_1", *names[1:])} | {"hosts/endless/logs/etcd.log"}
     assert {name for name in files if not name.startswith("cluster/")} == {"index.json", *wanted}
@@ -104,11 +110,11 @@ def test_slow_and_hostile_hosts_do_not_fail_or_shape_the_archive(
     assert max(most) == support_bundle.AT_ONCE
 
 
-@pytest.mark.parametrize("arguments", ["--output-file=kept", "--output-file=no/a", "--selector=((", "--local w1"])
-def test_bad_arguments_write_nothing(kfctl: Kfctl, arguments: str) -> None:
+def test_bad_arguments_write_nothing(cluster):
     Path("kept").write_text("mine")
-    assert isinstance(kfctl("support-bundle", *arguments.split()).exception, SystemExit)
-    assert (Path("kept").read_text(), [*Path().glob("*.gz")]) == ("mine", [])
+    for arguments in ("--output-file=kept", "--output-file=no/a", "--selector=((", "--local w1"):
+        assert cluster.kfctl_on("coordinator", "support-bundle", *arguments.split()).exit_code != 0
+        assert (Path("kept").read_text(), [*Path().glob("*.gz")]) == ("mine", [])
 
 
 def test_host_alone_shows_how_far_a_running_operation_is(tmp_path: Path) -> None:

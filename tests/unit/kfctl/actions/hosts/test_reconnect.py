@@ -1,115 +1,88 @@
+"""`kfctl address reconnect` on w1, whose coordinator has moved from OLD to ADDRESS."""
+
 import json
 import shutil
-from pathlib import Path
 
 import pytest
-import yaml
 from kfctl.api import credentials
-from kfctl.local import enrolment, this_host
-from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.settings.cluster import Cluster
 from kubefort.system import paths
+from msgspec.structs import replace
 
-from tests.support.kfctl.cli import Kfctl
-from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
+from tests.explore.simulation import ADDRESS
+from tests.support.kfctl.identities import of_another_cluster
+from tests.support.kfctl.machine import Machine
 
-OLD, CLOSED = "192.0.2.9", "127.0.0.1:1"
-
-
-@pytest.fixture(autouse=True)
-def restarted(coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Make this the host w1 at 10.0.0.2, whose coordinator was at OLD. Return the list of restarted services."""
-    units: list[str] = []
-
-    async def start(unit: str, restart: bool = False) -> None:
-        units.extend([unit] * restart)
-
-    async def addresses() -> tuple[str, ...]:
-        return ("10.0.0.2",)
-
-    for name in ("IDENTITY", "SPEC", "AGENT_CONFIG"):
-        monkeypatch.setattr(paths, name, tmp_path / name)
-    monkeypatch.setattr(this_host, "start_service", start)
-    monkeypatch.setattr(this_host, "addresses", addresses)
-    monkeypatch.setattr(this_host, "require_root", lambda _: None)
-    coordinator.fake.ca.identity("w1").save(paths.IDENTITY)
-    coordinator.fake.states = [operation("succeeded")]
-    enrolment.set_coordinator_address(f"{OLD}:{coordinator.port}")
-    store_spec("10.0.0.2")
-    return units
+OLD, SILENT = "192.0.2.9", "192.0.2.8"
 
 
-def store_spec(address: str) -> None:
-    paths.SPEC.write_bytes(document.encode(NodeSpec(1, Cluster("v1.36.2"), Node("w1", address, "worker"), "node")))
+@pytest.fixture
+def w1(cluster):
+    machine = Machine(cluster, "w1")
+    machine.point_agent_at(OLD)
+    operator = replace(credentials.read(cluster.admin_config), address=f"{OLD}:7444")
+    credentials.save(machine.path(paths.OPERATOR_CONFIG), operator)
+    return machine
 
 
-def tried() -> list[str]:
-    return [each.rpartition(":")[0] for each in yaml.safe_load(paths.AGENT_CONFIG.read_text())["coordinator"]]
+def tried(machine):
+    return [address.rpartition(":")[0] for address in machine.agent_settings["coordinator"]]
 
 
-def test_agent_and_kfctl_follow_a_verified_coordinator(
-    kfctl: Kfctl, coordinator: Running, restarted: list[str], tmp_path: Path
-) -> None:
-    config, before = tmp_path / "kfctl.json", (paths.IDENTITY / "tls.crt").read_text()
-    credentials.save(config, credentials.Operator(f"{OLD}:7444", coordinator.operator().identity))
-    assert kfctl("address", "reconnect", f"127.0.0.1:{coordinator.enrolment_port}").exit_code == 0
-    assert (tried(), restarted) == (["127.0.0.1"], [enrolment.AGENT])
-    assert credentials.read(config).address == f"127.0.0.1:{coordinator.port}"
-    assert (paths.IDENTITY / "tls.crt").read_text() == before
+def used_by_kfctl(machine):
+    return credentials.read(machine.path(paths.OPERATOR_CONFIG)).address
 
 
-def test_worker_of_three_lost_coordinators_follows_the_restored_one(
-    kfctl: Kfctl, coordinator: Running, restarted: list[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(paths, "FLEET_PORT", 1)  # closed, like those of the lost hosts
-    lost = tuple(Node(f"cp{number}", f"127.0.0.{number}", "control-plane") for number in (1, 2, 3))
-    spec = NodeSpec(1, Cluster("v1.36.2"), Node("w1", "10.0.0.2", "worker"), "node", peers=lost, store_epoch=1)
-    paths.SPEC.write_bytes(document.encode(spec))
-    assert kfctl("address", "reconnect", f"127.0.0.1:{coordinator.enrolment_port}").exit_code == 0
-    assert (tried(), restarted) == (["127.0.0.1"], [enrolment.AGENT])
+def test_agent_and_kfctl_follow_a_verified_coordinator(w1):
+    before = w1.identity
+    assert w1.kfctl("address", "reconnect", ADDRESS).exit_code == 0
+    assert (tried(w1), w1.services, w1.identity) == ([ADDRESS], ["restart the agent"], before)
+    assert used_by_kfctl(w1) == f"{ADDRESS}:7444"
+
+
+def test_worker_of_three_lost_coordinators_follows_the_restored_one(w1):
+    lost = tuple(Node(f"cp{number}", f"192.0.2.10{number}", "control-plane") for number in (1, 2, 3))
+    w1.host.is_stuck = True
+    w1.host.spec = replace(w1.host.spec, peers=lost, store_epoch=1)
+    assert w1.kfctl("address", "reconnect", ADDRESS).exit_code == 0
+    assert (tried(w1), w1.services) == ([ADDRESS], ["restart the agent"])
 
 
 @pytest.mark.parametrize("case", ["other cluster", "unknown host", "no answer", "dry run"])
-def test_nothing_changes_unless_the_coordinator_accepts_the_host(
-    kfctl: Kfctl, coordinator: Running, fake: FakeCoordinator, restarted: list[str], *, case: str, tmp_path: Path
-) -> None:
+def test_nothing_changes_unless_the_coordinator_accepts_the_host(cluster, w1, case):
     if case == "other cluster":
-        own_ca = CertificateAuthority()
-        own_ca.identity("w1").save(paths.IDENTITY)
-        credentials.save(tmp_path / "kfctl.json", credentials.Operator(f"{OLD}:7444", own_ca.identity("root")))
+        of_another_cluster("w1").save(w1.path(paths.IDENTITY))
     elif case == "unknown host":
-        fake.failures["WatchOwnOperation"] = Refused("w1 not found")
-    address = CLOSED if case == "no answer" else f"127.0.0.1:{coordinator.enrolment_port}"
-    result = kfctl("address", "reconnect", address, *(["--dry-run"] if case == "dry run" else []))
+        cluster.call("RevokeHost", name="w1")
+    address = SILENT if case == "no answer" else ADDRESS
+    result = w1.kfctl("address", "reconnect", address, *(["--dry-run"] if case == "dry run" else []))
     assert (result.exit_code == 0) == (case == "dry run")
-    assert (tried(), restarted) == ([OLD], [])
+    assert (tried(w1), used_by_kfctl(w1), w1.services) == ([OLD], f"{OLD}:7444", [])
 
 
-def test_moved_host_does_not_need_an_answer_and_keeps_the_previous_address(kfctl: Kfctl) -> None:
-    store_spec("10.9.0.2")
-    assert json.loads(kfctl("address", "reconnect", CLOSED, "-o", "json").stdout)["status"] == "waiting"
-    assert tried() == ["127.0.0.1", OLD]
+def test_moved_host_does_not_need_an_answer_and_keeps_the_previous_address(w1):
+    async def addresses():
+        return ("10.9.0.2",)
+
+    w1.replaced["kfctl.local.this_host.addresses"] = addresses
+    assert json.loads(w1.kfctl("address", "reconnect", SILENT, "-o", "json").stdout)["status"] == "waiting"
+    assert tried(w1) == [SILENT, OLD]
 
 
-def test_machine_outside_the_cluster_updates_only_kfctl(
-    kfctl: Kfctl, coordinator: Running, restarted: list[str], tmp_path: Path
-) -> None:
-    shutil.rmtree(paths.IDENTITY)
-    config = tmp_path / "kfctl.json"
-    credentials.save(config, credentials.Operator(f"{OLD}:{coordinator.port}", coordinator.operator().identity))
-    assert kfctl("address", "reconnect", "127.0.0.1").exit_code == 0
-    assert (credentials.read(config).address, restarted) == (f"127.0.0.1:{coordinator.port}", [])
+def test_machine_outside_the_cluster_updates_only_kfctl(w1):
+    shutil.rmtree(w1.path(paths.IDENTITY))
+    assert w1.kfctl("address", "reconnect", ADDRESS).exit_code == 0
+    assert (used_by_kfctl(w1), tried(w1), w1.services) == (f"{ADDRESS}:7444", [OLD], [])
 
 
 @pytest.mark.parametrize(("own", "used"), [(OLD, "127.0.0.1"), ("192.0.2.8", OLD)])
-def test_kfctl_reaches_a_local_coordinator_whose_address_is_gone(
-    coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, own: str, used: str
-) -> None:
+def test_kfctl_reaches_a_local_coordinator_whose_address_is_gone(tmp_path, monkeypatch, own, used):
     config = tmp_path / "kfctl.json"
     monkeypatch.setattr(paths, "OPERATOR_CONFIG", config)
-    credentials.save(config, credentials.Operator(f"{OLD}:7444", coordinator.operator().identity))
-    store_spec(own)
+    monkeypatch.setattr(paths, "SPEC", tmp_path / "spec.json")
+    credentials.save(config, credentials.Operator(f"{OLD}:7444", of_another_cluster("root")))
+    paths.SPEC.write_bytes(document.encode(NodeSpec(1, Cluster("v1.36.2"), Node("w1", own, "worker"), "node")))
     assert credentials.load(config).address == f"{used}:7444"
     assert credentials.read(config).address == f"{OLD}:7444"

@@ -20,7 +20,7 @@ from kubefort.model.operations.operation import PhaseState
 from kubefort.model.reports.etcd_status import EtcdMember
 
 from tests.support.kfctl import views
-from tests.support.kfctl.fake_coordinator import operation
+from tests.support.kfctl.overviews import operation
 
 NAMES = ("cp1", "cp2", "cp3")
 BACKUP, GONE = "/root/backup.tar", ("cp2", "cp3")

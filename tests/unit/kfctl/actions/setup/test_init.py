@@ -1,310 +1,239 @@
 import contextlib
 import dataclasses
-import fcntl
 import io
 import json
+import re
+import shutil
 from pathlib import Path
-from typing import Any
 from unittest.mock import AsyncMock, Mock
 
-import msgspec
 import pytest
 from kfctl.actions.settings import apply
 from kfctl.actions.setup import init as init_action
-from kfctl.actions.setup.init import dry_init, init, require_one_subnet
+from kfctl.actions.setup.init import require_one_subnet
 from kfctl.actions.setup.init_config import InitOptions, requested_cluster, version_to_download
-from kfctl.api import credentials
-from kfctl.api.credentials import Operator
-from kfctl.cli.source_options import Sources
-from kfctl.local import coordinator_setup, enrolment, this_host
-from kubefort.config import kubectl
+from kfctl.local import this_host
 from kubefort.config.loader import ClusterFile
-from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.firewall.rules import RuleSet
+from kubefort.errors import Refused
 from kubefort.model import document
-from kubefort.model.hosts.status import RuntimeStatus
-from kubefort.model.operations.operation import BootstrapArguments, Loss, OperationState, Plan
+from kubefort.model.hosts.status import Check, RuntimeStatus
+from kubefort.model.operations.operation import BootstrapArguments, Loss, Plan, ResetArguments
 from kubefort.model.releases import outdated
-from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.reports.overview import Overview
 from kubefort.model.settings import host_files
 from kubefort.model.settings.cluster import Cluster, HostEntry, Proxy, VirtualIP
 from kubefort.model.versions import DEFAULT, pinned
-from kubefort.pki.identity import Identity
-from kubefort.system import paths
+from kubefort.system import files, paths
+from msgspec.structs import replace
 
+from tests.explore.bundles import bundle
+from tests.support.cluster_file import HEAD
+from tests.support.kfctl import calls
+from tests.support.kfctl.bundles import run_added_bundles
 from tests.support.kfctl.cli import json_lines
-from tests.support.kfctl.fake_coordinator import CertificateAuthority, FakeCoordinator, Running, operation
-from tests.support.kfctl.overviews import HOST as READY
+from tests.support.kfctl.identities import aged, of_another_cluster
+from tests.support.kfctl.machine import Machine
+from tests.support.kfctl.overviews import operation
 
 NEW = Cluster("v1.36.2", encryption_at_rest=True, profiling=False, deny_external_ips=True, network_policies="enforced")
-CLUSTER = msgspec.structs.replace(NEW, endpoint="10.0.0.1:6443")
-HOST = HostOverview("cp1", "control-plane", "127.0.0.1", "node", 3, True)
+SWAP = Check("Swap", "error", "swap is on", "run swapoff -a")
+SETUP = "set up the coordinator at 192.0.2.1"
+PROXY = "http://proxy.example.org:3128"
 
 
-def bootstrap(status: str, **changes: Any) -> OperationState:
-    return operation(status, id="bootstrap-1", kind="bootstrap", title="Bootstrap kubernetes", **changes)
+@pytest.fixture
+def cluster(simulate):
+    """Return a coordinator on cp1 that has no cluster and no bundle yet."""
+    cluster = simulate(0, 0, replicated=True, releases={})
+    run_added_bundles(cluster)
+    return cluster
 
 
-def overview(status: str, cluster: Cluster = CLUSTER, hosts: tuple[HostOverview, ...] = (HOST,)) -> Overview:
-    return Overview("9.9.9", 1000.0, cluster, hosts, (bootstrap(status),))
+@pytest.fixture
+def cp1(cluster):
+    return Machine(cluster, "cp1")
 
 
 @pytest.fixture
 def options(tmp_path: Path) -> InitOptions:
-    directory = tmp_path / "bundle"
-    directory.mkdir()
-    manifest = {"kubernetesVersion": "v1.36.2", "etcdVersion": "3.6.13", "artifacts": []}
-    (directory / "manifest.json").write_text(json.dumps(manifest))
-    return InitOptions(tmp_path / "kfctl.json", None, None, None, None, (directory,), (), (), ())
+    return InitOptions(tmp_path / "kfctl.json", None, None, None, None, (bundle(tmp_path / "bundle"),), (), (), ())
 
 
 @pytest.fixture
-def host(coordinator: Running, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Make this host cp1, with a running coordinator. Return the list that records setup and service calls."""
-    calls: list[str] = []
-    fake = coordinator.fake
-    fake.states = [bootstrap("running"), bootstrap("succeeded")]
+def init(cp1, options):
+    """Return a function that runs `kfctl init` on cp1 with a bundle. It may write `settings` to a cluster.yaml."""
 
-    async def start(unit: str, restart: bool = False) -> None:
-        calls.append(f"{'restart' if restart else 'start'} {unit}")
+    def run(flags="", settings=None):
+        if settings is not None:
+            file = options.bundles[0].with_name("cluster.yaml")
+            file.write_text(HEAD + settings)
+            flags += f" --config {file}"
+        return cp1.kfctl(f"init --bundle {options.bundles[0]} {flags}")
 
-    async def stop(unit: str) -> None:
-        pass
-
-    async def set_up(address: str, config: Path) -> Operator:
-        calls.append(f"setup {address}")
-        if not config.exists():
-            credentials.save(config, coordinator.operator("root@cp1"))
-        return credentials.load(config)
-
-    async def here(*_: object, **__: object) -> str:
-        return "127.0.0.1"
-
-    for name, value in (("IDENTITY", "identity"), ("AGENT_CONFIG", "agent.yaml"), ("RUN", "run")):
-        monkeypatch.setattr(paths, name, tmp_path / value)
-    monkeypatch.setattr(kubectl, "DIRECTORY", tmp_path / "kubectl")
-    monkeypatch.setattr(paths, "ENROLMENT_PORT", coordinator.enrolment_port)
-    monkeypatch.setattr(coordinator_setup, "coordinator", set_up)
-    monkeypatch.setattr(this_host, "start_service", start)
-    monkeypatch.setattr(this_host, "stop_service", stop)
-    monkeypatch.setattr(this_host, "advertise_address", here)
-    monkeypatch.setattr(this_host, "require_root", lambda _: None)
-    monkeypatch.setattr(this_host, "hostname", lambda: "cp1")
-    return calls
+    return run
 
 
-def bootstrap_request(fake: FakeCoordinator) -> BootstrapArguments:
-    (request,) = fake.requests("StartOperation")
-    assert request.kind == "bootstrap"
-    return document.decode(request.arguments, BootstrapArguments, "arguments")
+def bootstraps(cluster):
+    return [state.status for state in cluster.operations]
 
 
-async def test_init_runs_all_steps_in_order(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
-) -> None:
-    await init(options, 30, "text")
-    assert host == ["setup 127.0.0.1", f"restart {enrolment.AGENT}"]
-    order = [name for name, _ in fake.asked]
-    assert order == [
-        *("GetOverview", "GetOverview"),  # the second asks whether the leader can read the bundle where it is
-        "AddBundle",
-        "ListBundles",
-        "StartOperation",
-        "CreateToken",
-        "Enrol",
-        "WatchOperation",
-        "GetOverview",
-        "CreateToken",
-        "CreateToken",
-        "GetOverview",
-    ]
-    assert bootstrap_request(fake) == BootstrapArguments(NEW, "cp1")
-    own, *others = fake.requests("CreateToken")
-    assert (own.role, own.uses) == ("control-plane", 1)
-    assert [(each.role, each.lifetime_s / 3600) for each in others] == [("control-plane", 2), ("worker", 24)]
-    assert Identity.load(paths.IDENTITY).common_name == "cp1"
-    output = capsys.readouterr().out
-    assert "cluster is ready" in output
-    assert output.count("kfctl join 10.0.0.1 --token") == 2
+def tokens(cluster):
+    return [(token.role, token.pool, token.uses_left) for token in cluster.coordinator.tokens.valid()]
 
 
-async def test_init_warns_about_outdated_releases(
-    host: list[str],
-    fake: FakeCoordinator,
-    options: InitOptions,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def fail_preflight(cp1, init, flags=""):
+    cp1.host.preflight = (SWAP,)
+    result = init(flags)
+    assert result.exit_code == 1
+    cp1.host.preflight = ()
+    return result
+
+
+def test_init_runs_all_steps_in_order(cluster, cp1, init):
+    requests = calls.record(cluster, "AddBundle", "StartOperation", "CreateToken", "Enrol", "WatchOperation")
+    result = init()
+    assert (result.exit_code, bootstraps(cluster)) == (0, ["succeeded"]), result.output
+    assert cp1.services == [SETUP, "restart the agent"]
+    order = [type(request).__name__.removesuffix("Request") for request in requests]
+    assert order == ["AddBundle", "StartOperation", "CreateToken", "Enrol", "WatchOperation", *["CreateToken"] * 2]
+    assert document.decode(requests[1].arguments, BootstrapArguments, "the request") == BootstrapArguments(NEW, "cp1")
+    assert (cp1.identity.common_name, cp1.host.serves_api) == ("cp1", True)
+    left = {token.role: round((token.expires - cluster.now) / 3600) for token in cluster.coordinator.tokens.valid()}
+    assert (left, len(tokens(cluster))) == ({"control-plane": 2, "worker": 24}, 2)
+    assert "cluster is ready" in result.stdout
+    assert result.stdout.count("kfctl join 192.0.2.1 --token") == 2
+    assert "controlPlaneWorkloads: true" in result.stdout
+
+
+def test_init_warns_about_outdated_releases(cp1, init, monkeypatch):
     monkeypatch.setattr(outdated, "today", lambda: "2026-12-28")
-    assert READY.status is not None
-    status = msgspec.structs.replace(READY.status, runtime=RuntimeStatus("1.6.20"))
-    fake.overview = Overview("9.9.9", 1000.0, hosts=(msgspec.structs.replace(READY, status=status),))
-    await init(options, 30, "text")
-    output = "".join(capsys.readouterr())
+    cp1.host.edit_status = lambda _, status: replace(status, runtime=RuntimeStatus("1.6.20"))
+    output = init("--control-plane-workloads").output
     assert f"warning: {outdated.warning('Kubernetes', 'v1.36.2')}" in output
     assert f"warning: {outdated.warning('containerd', '1.6.20')}" in output
-    assert output.count("warning: ") == 2
+    assert output.count("warning: ") == 2, "pods have somewhere to run"
 
 
-async def test_the_manifests_of_an_addon_are_relative_to_cluster_yaml(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
-) -> None:
-    directory = tmp_path / "cluster"
-    (directory / "net").mkdir(parents=True)
-    text = "apiVersion: v1\nkind: Namespace\nmetadata: {name: net}\n"
-    (directory / "net/a.yaml").write_text(text)
-    (directory / "cluster.yaml").write_text(
-        "apiVersion: kubefort.dev/v1\nkind: Cluster\npodNetwork: manifest\n"
-        "addons: [{name: net, manifests: [net/a.yaml]}]\n"
-    )
-    await init(dataclasses.replace(options, cluster_file=directory / "cluster.yaml"), 30, "text")
-    (reference,) = bootstrap_request(fake).cluster.addons[0].manifests
+def test_the_manifests_of_an_addon_are_relative_to_cluster_yaml(cluster, init, tmp_path):
+    (tmp_path / "net").mkdir()
+    (tmp_path / "net/a.yaml").write_text("apiVersion: v1\nkind: Namespace\nmetadata: {name: net}\n")
+    init("--timeout=1s", "podNetwork: manifest\naddons: [{name: net, manifests: [net/a.yaml]}]")
+    (reference,) = calls.stored_arguments(cluster).cluster.addons[0].manifests
     assert host_files.is_stored(reference)
 
 
-async def test_the_password_of_a_bmc_is_sent_as_a_file(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
-) -> None:
+def test_the_password_of_a_bmc_is_sent_as_a_file(cluster, init, tmp_path):
     (tmp_path / "password").write_text("hunter2\n")
-    entry = "{name: cp1, role: control-plane, bmc: {address: 'ipmi://bmc', username: a, passwordFile: password}}"
-    (tmp_path / "cluster.yaml").write_text(f"apiVersion: kubefort.dev/v1\nkind: Cluster\nhosts: [{entry}]\n")
-    await init(dataclasses.replace(options, cluster_file=tmp_path / "cluster.yaml"), 30, "text")
-    (reference,) = host_files.bmc_sources(each.bmc for each in bootstrap_request(fake).hosts)
-    assert host_files.is_stored(reference)
-    assert [each.content for each in fake.requests("StoreFile")] == [b"hunter2\n"]
-
-
-async def test_init_creates_a_token_for_each_pool_of_the_listed_hosts(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
-) -> None:
-    path = tmp_path / "pools.yaml"
-    path.write_text(
-        "{apiVersion: kubefort.dev/v1, kind: Cluster, nodePools: [{name: gpu}], hosts: ["
-        "{name: cp1, role: control-plane}, {name: w1, role: worker}, "
-        "{name: g1, role: worker, pool: gpu}, {name: g2, role: worker, pool: gpu}]}"
+    calls.refuse(cluster, "Enrol", "stop before a host's BMC is asked")
+    entry = (
+        "{name: cp1, role: control-plane, bmc: {address: 'ipmi://127.0.0.1:9', username: a, passwordFile: password}}"
     )
-    await init(dataclasses.replace(options, cluster_file=path), 30, "text")
-    invitations = fake.requests("CreateToken")[1:3]
-    assert [(asked.pool, asked.uses) for asked in invitations] == [("", 1), ("gpu", 2)]
+    stored = calls.record(cluster, "StoreFile")
+    init("", f"hosts: [{entry}]")
+    (reference,) = host_files.bmc_sources(host.bmc for host in calls.stored_arguments(cluster).hosts)
+    assert host_files.is_stored(reference)
+    assert [request.content for request in stored] == [b"hunter2\n"]
 
 
-async def test_init_on_a_finished_cluster_changes_nothing(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
-) -> None:
-    fake.overview = overview("succeeded")
-    with pytest.raises(Refused, match="cp1 is not a member") as caught:
-        await init(options, 30, "json")
-    assert "kfctl token create --role control-plane" in caught.value.hint
-    fake.ca.identity("cp1").save(paths.IDENTITY)
-    paths.AGENT_CONFIG.write_text("coordinator: [10.0.0.1:7444]\n")
-    fake.asked.clear()
-    await init(options, 30, "json")
-    assert [name for name, _ in fake.asked] == ["GetOverview"]
-    assert json_lines(capsys.readouterr().out)[-1] == {"type": "result", "status": "unchanged"}
-    await init(dataclasses.replace(options, basic_addons=True), 30, "text")
-    assert "add metrics-server and local-path to `addons`" in "".join(capsys.readouterr())
+def test_init_creates_a_token_for_each_pool_of_the_listed_hosts(cluster, init):
+    hosts = "{name: cp1, role: control-plane}, {name: w1, role: worker}, "
+    hosts += "{name: g1, role: worker, pool: gpu}, {name: g2, role: worker, pool: gpu}"
+    init("--timeout=1s", f"nodePools: [{{name: gpu}}]\nhosts: [{hosts}]")
+    assert sorted(tokens(cluster)) == [("worker", "", 1), ("worker", "gpu", 2)]
 
 
-async def test_init_readmits_first_host_if_its_certificate_expired(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
-) -> None:
-    fake.overview = overview("succeeded")
-    fake.ca.expired("cp1").save(paths.IDENTITY)
-    paths.AGENT_CONFIG.write_text("coordinator: [10.0.0.1:7444]\n")
-    await init(options, 30, "json")
-    assert Identity.load(paths.IDENTITY).lifetime_remaining > 0
-    assert (fake.requests("CreateToken")[0].role, len(fake.requests("Enrol"))) == ("control-plane", 1)
-    assert json_lines(capsys.readouterr().out)[-1] == {"type": "result", "host": "cp1", "status": "readmitted"}
+def test_init_on_a_finished_cluster_changes_nothing(cluster, cp1, init):
+    assert init().exit_code == 0
+    requests = calls.record(cluster)
+    assert json_lines(init("-o json").stdout)[-1] == {"type": "result", "status": "unchanged"}
+    assert "add metrics-server and local-path to `addons`" in init("--basic-addons").output
+    shutil.rmtree(cp1.path(paths.IDENTITY))
+    refused = init()
+    assert (refused.exit_code, "cp1 is not a member" in refused.stderr) == (1, True)
+    assert "kfctl token create --role control-plane" in refused.stderr
+    assert {type(request).__name__ for request in requests} == {"GetOverviewRequest"}
 
 
-async def test_init_starts_new_bootstrap_after_last_host_was_removed(
-    host: list[str], fake: FakeCoordinator, options: InitOptions
-) -> None:
-    fake.overview = msgspec.structs.replace(overview("succeeded"), cluster=None, hosts=())
-    await init(options, 30, "text")
-    assert bootstrap_request(fake).first == "cp1"
+def test_init_readmits_first_host_if_its_certificate_expired(cluster, cp1, init):
+    assert init().exit_code == 0
+    files.write(cp1.path(paths.KUBERNETES / "kubelet.conf"), "")
+    aged(cp1.identity, cluster.coordinator.pki.fleet_ca, days_left=-1).save(cp1.path(paths.IDENTITY))
+    assert json_lines(init("-o json").stdout)[-1] == {"type": "result", "host": "cp1", "status": "readmitted"}
+    assert cp1.identity.lifetime_remaining > 0
+    assert cluster.coordinator.records.host("cp1").key_hashes == (cp1.identity.key_hash,)
+    assert bootstraps(cluster) == ["succeeded"]
 
 
-@pytest.mark.parametrize("workloads", [True, False])
-async def test_init_says_if_pods_have_nowhere_to_run(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str], workloads: bool
-) -> None:
-    fake.overview = overview("running", msgspec.structs.replace(CLUSTER, control_plane_workloads=workloads))
-    await init(options, 30, "text")
-    assert ("controlPlaneWorkloads: true" in capsys.readouterr().out) != workloads
+def test_init_starts_new_bootstrap_after_last_host_was_removed(cluster, cp1, init):
+    """The coordinator no longer knows the enrolment that is still on the host, so the host enrols again."""
+    assert init().exit_code == 0
+    first_key = cp1.identity.key
+    assert cluster.run("reset", ResetArguments("cp1")).status == "succeeded"
+    result = init()
+    assert result.exit_code == 0, result.output
+    assert [state.status for state in cluster.operations if state.kind == "bootstrap"] == ["succeeded"] * 2
+    assert cp1.identity.key != first_key
 
 
-async def test_a_second_init_follows_the_running_bootstrap(
-    host: list[str], fake: FakeCoordinator, options: InitOptions
-) -> None:
-    fake.overview = overview("running")
-    await init(options, 30, "text")
-    assert fake.requests("StartOperation") == fake.requests("ResumeOperation") == []
-    assert len(fake.requests("WatchOperation")) == 1
+def test_a_second_init_follows_the_running_bootstrap(cluster, init):
+    assert (init("--timeout=1s").exit_code, bootstraps(cluster)) == (1, ["running"])
+    requests = calls.record(cluster, "StartOperation", "ResumeOperation", "Enrol")
+    assert (init().exit_code, bootstraps(cluster), requests) == (0, ["succeeded"], [])
 
 
 @pytest.mark.parametrize("status", ["failed", "aborted"])
-async def test_second_init_resumes_stopped_bootstrap(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, status: str
-) -> None:
-    fake.overview = overview(status)
-    await init(options, 30, "text")
-    assert [request.id for request in fake.requests("ResumeOperation")] == ["bootstrap-1"]
-    assert fake.requests("StartOperation") == []
+def test_second_init_resumes_stopped_bootstrap(cluster, cp1, init, status):
+    fail_preflight(cp1, init)
+    if status == "aborted":
+        cluster.abort()
+    assert bootstraps(cluster) == [status]
+    assert (init().exit_code, bootstraps(cluster)) == (0, ["succeeded"])
 
 
-@pytest.mark.parametrize("changes", [{}, {"kubernetes_version": "v1.36.2"}])
-async def test_second_init_with_same_options_resumes_with_new_ignored_checks(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, changes: dict[str, Any]
-) -> None:
-    fake.overview = overview("failed")
-    await init(InitOptions(**{**vars(options), "ignored": ("NumCPU",), **changes}), 30, "text")
-    (request,) = fake.requests("ResumeOperation")
-    assert (request.id, list(request.ignored_checks)) == ("bootstrap-1", ["NumCPU"])
+@pytest.mark.parametrize("flag", ["", "--kubernetes-version=v1.36.2"])
+def test_second_init_with_same_options_resumes_with_new_ignored_checks(cluster, cp1, init, flag):
+    fail_preflight(cp1, init)
+    requests = calls.record(cluster, "ResumeOperation")
+    assert (init(f"{flag} --ignore-preflight-errors=NumCPU").exit_code, bootstraps(cluster)) == (0, ["succeeded"])
+    assert [list(request.ignored_checks) for request in requests] == [["NumCPU"]]
 
 
-async def test_second_init_with_different_options_restarts_bootstrap(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
-) -> None:
-    fake.overview = overview("failed", msgspec.structs.replace(NEW, vip=VirtualIP("10.0.0.100")))
-    await init(InitOptions(**{**vars(options), "vip": "10.0.0.101"}), 30, "text")
-    assert bootstrap_request(fake).cluster.vip == VirtualIP("10.0.0.101")
-    assert "new settings: vip" in capsys.readouterr().out
+def test_second_init_with_different_options_restarts_bootstrap(cluster, cp1, init):
+    fail_preflight(cp1, init, "--vip 192.0.2.100")
+    result = init("--vip 192.0.2.101")
+    assert (result.exit_code, cp1.host.applied.cluster.vip.address) == (0, "192.0.2.101")
+    assert "new settings: vip" in result.stdout
 
 
 @pytest.mark.parametrize("in_environment", [True, False])
-async def test_second_init_keeps_the_proxy_of_the_first(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, in_environment: bool
-) -> None:
-    proxy = Proxy(https_proxy="http://proxy.example.org:3128")
-    fake.overview = overview("failed", msgspec.structs.replace(NEW, vip=VirtualIP("10.0.0.100"), proxy=proxy))
-    await init(dataclasses.replace(options, vip="10.0.0.100", proxy=proxy if in_environment else None), 30, "text")
-    assert len(fake.requests("ResumeOperation")) == 1
+def test_second_init_keeps_the_proxy_of_the_first(cluster, cp1, init, monkeypatch, in_environment):
+    monkeypatch.setenv("https_proxy", PROXY)
+    fail_preflight(cp1, init, "--vip 192.0.2.100")
+    if not in_environment:
+        monkeypatch.delenv("https_proxy")
+    result = init("--vip 192.0.2.100")
+    assert (result.exit_code, "resuming: " in result.stdout) == (0, True)
+    assert cp1.host.applied.cluster.proxy.https_proxy == PROXY
 
 
 @pytest.mark.parametrize("status", ["failed", "running"])
-async def test_second_init_says_that_it_does_not_take_a_new_proxy(
-    host: list[str],
-    fake: FakeCoordinator,
-    options: InitOptions,
-    capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-    status: str,
-) -> None:
-    monkeypatch.setenv("https_proxy", "http://proxy.example.org:3128")
-    fake.overview = overview(status, msgspec.structs.replace(CLUSTER, endpoint="192.0.2.100:6443"))
-    await init(options, 30, "text")
-    output = capsys.readouterr().out
-    assert "httpsProxy: http://proxy.example.org:3128" in output
+def test_second_init_says_that_it_does_not_take_a_new_proxy(cluster, cp1, init, monkeypatch, status):
+    cp1.host.is_stuck = True
+    init("--vip 192.0.2.100 --timeout=1s")
+    if status == "failed":
+        cluster.finish()
+    assert bootstraps(cluster) == [status]
+    cp1.host.is_stuck = False
+    files.write(cp1.path(paths.KUBERNETES / "admin.conf"), "")
+    monkeypatch.setenv("https_proxy", PROXY)
+    output = init().stdout
+    assert f"httpsProxy: {PROXY}" in output
     assert 'export no_proxy="$no_proxy,192.0.2.100"' in output
+    assert cp1.host.applied.cluster.proxy is None
 
 
-def test_init_says_that_a_release_does_not_change_a_bundle(
-    host: list[str], options: InitOptions, capsys: pytest.CaptureFixture[str], tmp_path: Path
-) -> None:
-    sources = Sources(releases=(("runc", "1.5.2"),))
-    init_action.with_bundle(dataclasses.replace(options, bundles=(tmp_path,)), sources, "text")
-    assert "--release is ignored" in capsys.readouterr().out
+def test_init_says_that_a_release_does_not_change_a_bundle(init):
+    assert "--release is ignored" in init("--release runc=1.5.2 --timeout=1s").stdout
 
 
 def test_init_takes_the_proxy_only_until_the_control_plane_exists(
@@ -319,98 +248,73 @@ def test_init_takes_the_proxy_only_until_the_control_plane_exists(
     assert init_action.with_proxy(options, "text").proxy is None
 
 
-async def test_failed_bootstrap_reports_error_and_resume_command(
-    host: list[str], fake: FakeCoordinator, options: InitOptions
-) -> None:
-    fake.states = [bootstrap("failed", error="[Swap] swap is on", hint="run swapoff -a")]
-    with pytest.raises(KubefortError) as caught:
-        await init(options, 30, "text")
-    assert caught.value.message == "Bootstrap kubernetes: [Swap] swap is on"
-    fix, resume = caught.value.hint.splitlines()
-    assert fix == "run swapoff -a"
-    assert "`kfctl operation resume bootstrap-1`" in resume
+def test_failed_bootstrap_reports_error_and_resume_command(cluster, cp1, init):
+    error = fail_preflight(cp1, init).stderr
+    failed = cluster.operation()
+    assert error.startswith(f"error: {failed.title}: ")
+    assert "[Swap] swap is on" in error
+    assert "run swapoff -a" in error
+    assert f"`kfctl operation resume {failed.id}`" in error
 
 
-async def test_flags_override_the_file(
-    firewall: list[RuleSet], host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
-) -> None:
-    config = tmp_path / "cluster.yaml"
-    config.write_text(
-        "apiVersion: kubefort.dev/v1\nkind: Cluster\nname: prod\nvip: {address: 10.0.0.7, vrid: 9}\n"
-        "hosts:\n- {name: cp1, role: control-plane}\n- {name: w1, role: worker}\n"
-    )
-    changes = {"cluster_file": config, "vip": "10.0.0.8", "pod_subnets": ("10.1.0.0/16",)}
-    await init(InitOptions(**{**vars(options), **changes}), 30, "text")
-    arguments = bootstrap_request(fake)
+def test_flags_override_the_file(cluster, init, firewall):
+    hosts = "hosts: [{name: cp1, role: control-plane}, {name: w1, role: worker}]"
+    settings = f"name: prod\nvip: {{address: 192.0.2.107, vrid: 9}}\n{hosts}"
+    init("--vip 192.0.2.108 --pod-network-cidr 10.1.0.0/16 --timeout=1s", settings)
+    arguments = calls.stored_arguments(cluster)
     assert arguments.cluster.name == "prod"
-    assert arguments.cluster.vip == VirtualIP("10.0.0.8", vrid=9)
+    assert arguments.cluster.vip == VirtualIP("192.0.2.108", vrid=9)
     assert arguments.cluster.pod_subnets == ("10.1.0.0/16",)
     assert [entry.name for entry in arguments.hosts] == ["cp1", "w1"]
-    assert [port.number for rules in firewall for port in rules.ports] == [7443, 7444, 7446], (
-        "w1 enrols before cp1 changes"
-    )
+    opened = [port.number for rules in firewall for port in rules.ports]
+    assert opened == [7443, 7444, 7446], "w1 enrols before cp1 changes"
 
 
-async def test_basic_addons_are_requested_with_their_versions(
-    host: list[str], fake: FakeCoordinator, options: InitOptions
-) -> None:
-    await init(dataclasses.replace(options, basic_addons=True), 30, "text")
-    found = bootstrap_request(fake).cluster.addons
+def test_basic_addons_are_requested_with_their_versions(cluster, init):
+    requests = calls.record(cluster, "StartOperation")
+    init("--basic-addons --timeout=1s")
+    found = document.decode(requests[0].arguments, BootstrapArguments, "the request").cluster.addons
     assert [(each.name, bool(each.version)) for each in found] == [("metrics-server", True), ("local-path", True)]
 
 
-WRONG = [
-    ({"kubernetes_version": "v1.35.0"}, "v1.35.0.*available: v1.36.2"),
-    ({"vip": "10.244.0.1"}, "vip.address: 10.244.0.1 is inside podSubnets"),
-    ({"service_subnets": ("10.244.0.0/16",)}, "overlaps podSubnets"),
-    ({"bundles": (Path("/nonexistent"),)}, "/nonexistent is not a bundle"),
-]
+def test_invalid_options_start_no_operation(cluster, init):
+    requests = calls.record(cluster, "StartOperation", "Enrol")
+    for flags, error in (
+        ("--kubernetes-version v1.35.0", "v1.35.0.*available: v1.36.2"),
+        ("--vip 10.244.0.1", "vip.address: 10.244.0.1 is inside podSubnets"),
+        ("--service-cidr 10.244.0.0/16", "overlaps podSubnets"),
+        (f"--bundle {cluster.directory}", f"{cluster.directory} is not a bundle"),
+    ):
+        result = init(flags)
+        assert (result.exit_code, requests) == (1, [])
+        assert re.search(error, result.stderr)
 
 
-@pytest.mark.parametrize(("changes", "output"), WRONG)
-async def test_invalid_options_start_no_operation(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, changes: dict[str, Any], output: str
-) -> None:
-    with pytest.raises(InvalidInput, match=output):
-        await init(InitOptions(**{**vars(options), **changes}), 30, "text")
-    assert fake.requests("StartOperation") == fake.requests("Enrol") == []
+def test_init_fails_if_file_does_not_list_this_host(cp1, init):
+    result = init("", "hosts: [{name: a, role: control-plane}]")
+    assert re.search(r"cp1.*control-plane hosts \(a\)", result.stderr)
+    assert (result.exit_code, cp1.services) == (1, [])
 
 
-async def test_init_fails_if_file_does_not_list_this_host(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, tmp_path: Path
-) -> None:
-    config = tmp_path / "cluster.yaml"
-    config.write_text("apiVersion: kubefort.dev/v1\nkind: Cluster\nhosts:\n- {name: a, role: control-plane}\n")
-    with pytest.raises(InvalidInput, match=r"cp1.*control-plane hosts \(a\)"):
-        await init(InitOptions(**{**vars(options), "cluster_file": config}), 30, "text")
-    assert host == []
+def test_concurrent_init_is_rejected(cp1, init):
+    with this_host.exclusive_lock("init", "", cp1.path(paths.RUN)):
+        result = init()
+    assert (result.exit_code, "another `kfctl init`" in result.stderr, cp1.services) == (1, True, [])
 
 
-async def test_concurrent_init_is_rejected(host: list[str], options: InitOptions) -> None:
-    paths.RUN.mkdir()
-    with (paths.RUN / "init.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        with pytest.raises(Refused, match="another `kfctl init`"):
-            await init(options, 30, "text")
-    assert host == []
-
-
-async def test_dry_run_without_coordinator_lists_steps(
-    host: list[str], fake: FakeCoordinator, options: InitOptions, capsys: pytest.CaptureFixture[str]
-) -> None:
-    await dry_init(options, "json")
-    (result,) = json_lines(capsys.readouterr().out)
+def test_dry_run_without_coordinator_lists_steps(cluster, cp1, init):
+    cluster.admin_config.unlink()
+    requests = calls.record(cluster)
+    (result,) = json_lines(init("--dry-run -o json").stdout)
     assert result["status"] == "dry-run"
     assert "cluster kubernetes with Kubernetes v1.36.2" in str(result["steps"])
-    assert (host, fake.asked) == ([], [])
+    assert (cp1.services, requests) == ([], [])
 
 
-async def test_dry_run_without_a_bundle_only_names_the_download(
-    host: list[str], options: InitOptions, capsys: pytest.CaptureFixture[str]
-) -> None:
-    await dry_init(dataclasses.replace(options, bundles=()), "json")
-    result = json_lines(capsys.readouterr().out)[-1]
+def test_dry_run_without_a_bundle_only_names_the_download(cluster, cp1):
+    result = json_lines(cp1.kfctl("init --dry-run -o json").stdout)[-1]
     assert f"download Kubernetes {pinned(DEFAULT)}" in str(result["steps"])
+    assert (cp1.services, cluster.coordinator.bundles.all()) == ([], [])
 
 
 @pytest.mark.parametrize(
@@ -432,38 +336,34 @@ def test_version_to_download(options: InitOptions, flag: str, in_file: str, stor
     assert version_to_download(dataclasses.replace(options, bundles=()), file, stored) == (expected or None)
 
 
-async def test_bundle_for_another_architecture_changes_nothing(host: list[str], options: InitOptions) -> None:
+def test_bundle_for_another_architecture_changes_nothing(cp1, init, options):
     manifest = options.bundles[0] / "manifest.json"
     manifest.write_text(json.dumps(json.loads(manifest.read_text()) | {"architecture": "arm64"}))
-    with pytest.raises(Refused):
-        await init(options, 30, "text")
-    assert host == []
+    result = init()
+    assert (result.exit_code, "arm64" in result.stderr, cp1.services) == (1, True, [])
 
 
-async def test_newest_bundle_is_the_default_version(fake: FakeCoordinator, options: InitOptions) -> None:
+def test_newest_bundle_is_the_default_version(options: InitOptions) -> None:
     file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster")
     versions = ["v1.36.2", "v1.36.10", "v1.36.10-rc.1"]
     cluster, _ = requested_cluster(options, file, versions)
     assert cluster.kubernetes_version == "v1.36.10"
 
 
-async def test_init_fails_on_member_of_another_cluster(
-    host: list[str], fake: FakeCoordinator, options: InitOptions
-) -> None:
-    CertificateAuthority().identity("cp1").save(paths.IDENTITY)
-    paths.AGENT_CONFIG.write_text("coordinator: [10.9.9.9:7444]\n")
-    with pytest.raises(Refused, match="member of another cluster"):
-        await init(options, 30, "text")
-    assert fake.asked == []
+def test_init_fails_on_member_of_another_cluster(cluster, cp1, init):
+    of_another_cluster("cp1").save(cp1.path(paths.IDENTITY))
+    cp1.point_agent_at("10.9.9.9")
+    requests = calls.record(cluster)
+    result = init()
+    assert (result.exit_code, "member of another cluster" in result.stderr, requests) == (1, True, [])
 
 
-async def test_host_unknown_to_coordinator_enrols_again(
-    host: list[str], fake: FakeCoordinator, options: InitOptions
-) -> None:
-    await init(options, 30, "text")
-    fake.failures["WatchOwnOperation"] = Refused("cp1 not found")
-    await init(options, 30, "text")
-    assert len(fake.requests("Enrol")) == 2
+def test_host_unknown_to_coordinator_enrols_again(cluster, cp1, init):
+    fail_preflight(cp1, init)
+    revoked = cp1.identity.key
+    cluster.call("RevokeHost", name="cp1")
+    assert (init().exit_code, bootstraps(cluster)) == (0, ["succeeded"])
+    assert cp1.identity.key != revoked
 
 
 async def test_a_layer_2_virtual_ip_across_subnets_is_refused(
@@ -499,7 +399,7 @@ async def test_a_resumed_init_asks_before_the_losses_of_a_changed_addon(
     monkeypatch.setattr(init_action, "_is_cluster_complete", AsyncMock(return_value=True))
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     options = dataclasses.replace(options, cluster_file=Path("cluster.yaml"), yes=yes)
-    stopped = msgspec.structs.replace(overview("failed"), addons=(Mock(),))
+    stopped = Overview("9.9.9", 1000.0, NEW, operations=(operation("failed", kind="bootstrap"),), addons=(Mock(),))
     with contextlib.nullcontext() if answer or yes else pytest.raises(Refused):
         run = init_action._InitRun(options, Mock(), "cp1", "10.0.0.1", AsyncMock(), 1.0, Mock())
         await run.ensure_bootstrap(stopped)
