@@ -1,6 +1,7 @@
 """Test kubefort-vip with the capabilities of its systemd unit, and with fewer."""
 
 import configparser
+import subprocess
 
 import pytest
 
@@ -17,6 +18,11 @@ def capabilities() -> set[str]:
     return {word.lower().removeprefix("cap_") for word in unit["Service"]["CapabilityBoundingSet"].split()}
 
 
+def machine_allows_real_time() -> bool:
+    """A CPU cgroup without a real-time budget refuses it even to root."""
+    return subprocess.run(["chrt", "--fifo", "1", "true"], capture_output=True, check=False).returncode == 0
+
+
 @pytest.mark.parametrize(
     ("without", "warnings"),
     [(set(), []), ({"sys_nice", "ipc_lock"}, ["no real-time scheduling", "memory not locked"])],
@@ -25,6 +31,8 @@ def capabilities() -> set[str]:
 def test_unit_capabilities_are_sufficient_and_real_time_is_optional(
     lab: Lab, without: set[str], warnings: list[str]
 ) -> None:
+    if not warnings and not machine_allows_real_time():
+        warnings = ["no real-time scheduling"]
     kept = ",".join(f"+{name}" for name in sorted(capabilities() - without))
     one, two = lab.host(), lab.host()
     for host in (one, two):
