@@ -83,7 +83,7 @@ def test_the_directory_is_in_the_home_directory(monkeypatch: pytest.MonkeyPatch,
 
 
 @pytest.fixture
-def offline(directory: Path) -> None:
+def unusable_contexts(directory: Path) -> None:
     """The contexts prod and staging, for a test in which kfctl must call no coordinator."""
     for name in ("prod", "staging"):
         files.write(directory / f"{name}.json", "kfctl cannot read this")
@@ -112,14 +112,14 @@ def test_a_flag_or_else_the_variable_chooses(cluster, both, flag, variable, chos
 
 
 @pytest.mark.parametrize("line", ["doctor", "operator revoke alice", "--context qa status", "--context qa doctor"])
-def test_without_a_known_name_kfctl_lists_the_names(offline, line):
+def test_without_a_known_name_kfctl_lists_the_names(unusable_contexts, line):
     result = kfctl(line, "y\n")
     assert result.exit_code != 0
     assert result.stderr.startswith("error: ")
     assert "prod, staging" in result.stderr
 
 
-def test_a_context_and_a_file_contradict_each_other(offline):
+def test_a_context_and_a_file_contradict_each_other(unusable_contexts):
     by_variables = kfctl("status", KUBEFORT_CONTEXT="prod", KUBEFORT_CONFIG="x.json")
     for result in (kfctl("--context prod --kfctl-config x.json status"), by_variables):
         assert (result.exit_code, "found both" in result.stderr) == (1, True)
@@ -132,7 +132,7 @@ def test_invalid_names_are_rejected(name: str) -> None:
 
 
 @pytest.mark.parametrize("line", ["status --help", "version --client", "config schema", "completion bash"])
-def test_a_command_without_a_cluster_needs_no_choice(offline, line):
+def test_a_command_without_a_cluster_needs_no_choice(unusable_contexts, line):
     assert kfctl(line).exit_code == 0
 
 

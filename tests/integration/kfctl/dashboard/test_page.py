@@ -166,7 +166,7 @@ async def test_hostile_text_stays_text_in_both_themes_and_on_a_phone(browser: Br
 
 async def test_the_page_says_what_it_does_not_know(browser: Browser, tmp_path: Path) -> None:
     """This is the real command with a real coordinator, until its operator is revoked and presses Ctrl-C."""
-    async with loopback.serving(tmp_path) as coordinator:
+    async with loopback.Loopback(tmp_path) as coordinator:
         config = tmp_path / "alice.json"
         credentials.save(
             config, credentials.admitted(coordinator.fleet_address, coordinator.add_operator("alice", "viewer"))

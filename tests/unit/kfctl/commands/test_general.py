@@ -52,7 +52,7 @@ async def test_command_starts_without_slow_imports(tmp_path: Path, line: str, sh
         f"import sys\nfrom kfctl.main import cli\ntry:\n    cli({line.split()})\nexcept SystemExit:\n    pass\n"
         f"print(sorted({without} & set(sys.modules)))"
     )
-    async with loopback.serving(tmp_path) as coordinator:
+    async with loopback.Loopback(tmp_path) as coordinator:
         environment = {**os.environ, "KUBEFORT_CONFIG": str(coordinator.config)}
         output = await asyncio.to_thread(
             subprocess.check_output, [sys.executable, "-c", code], text=True, env=environment
