@@ -95,7 +95,7 @@ class Host:
         other_facts: The fields of its Facts that differ from the usual ones.
         edit_status: Gets the newest spec and each status, and returns the status to report.
         on_apply: Gets each spec, before the host applies it.
-        is_stuck: The agent reports, but applies no spec. If it `is_mute`, it applies specs, but reports nothing.
+        is_stuck: The agent reports, but applies no spec. If it `is_silent`, it applies specs, but reports nothing.
         preflight: The preflight checks that fail.
         answers: The name of a kind of order → what the agent does instead of the function in `orders.ANSWERS`.
     """
@@ -135,7 +135,7 @@ class Host:
     edit_status: Callable[[NodeSpec, NodeStatus], NodeStatus] | None = None
     on_apply: Callable[[NodeSpec], object] | None = None
     is_stuck: bool = False
-    is_mute: bool = False
+    is_silent: bool = False
     preflight: tuple[Check, ...] = ()
     answers: dict[str, Answer] = field(default_factory=dict)
 
@@ -290,7 +290,7 @@ class Agent:
     def report(self, *, always: bool = False) -> None:
         """Send the status if it has changed."""
         host, spec = self.host, self.host.spec
-        if self._outbox is None or spec is None or host.is_mute:
+        if self._outbox is None or spec is None or host.is_silent:
             return
         converged = not self._restarting and _same(spec, host.applied)
         reason = reasons.OUT_OF_SYNC if self._is_paused else reasons.APPLYING

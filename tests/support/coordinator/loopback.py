@@ -205,6 +205,3 @@ class Loopback:
         """Return a machine that has not enrolled. The addresses are 192.0.2.1, 192.0.2.2, and so on."""
         self.hosts.append(Machine(self, name, address or f"192.0.2.{len(self.hosts) + 1}"))
         return self.hosts[-1]
-
-
-serving = Loopback

@@ -119,7 +119,7 @@ def test_retried_enrolment_changes_nothing(cluster):
 @pytest.mark.parametrize("failed", [False, True])
 def test_host_cannot_undo_the_abort_of_its_join(cluster, failed):
     shared = token(cluster, uses=5)
-    host = cluster.join("w3", token=shared, preflight=FAILING, is_mute=not failed)
+    host = cluster.join("w3", token=shared, preflight=FAILING, is_silent=not failed)
     cluster.stop_agent("w3")
     assert cluster.operation("join").status == ("failed" if failed else "running")
     id = cluster.abort("join").id
@@ -141,8 +141,8 @@ def test_host_resumes_its_failed_join_only_so_often(cluster):
 
 
 def test_silent_joining_worker_does_not_block_others(cluster):
-    host = cluster.join("w3", is_mute=True)
-    host.is_mute, host.is_stuck = False, True  # it passes the preflight checks, but never prepares itself
+    host = cluster.join("w3", is_silent=True)
+    host.is_silent, host.is_stuck = False, True  # it passes the preflight checks, but never prepares itself
     assert not cluster.coordinator.hosts.are_changing()
     restart = RestartArguments("kube-scheduler")
     cluster.wait(join.YIELDS_AFTER_S - 10)
@@ -202,7 +202,7 @@ def test_revocation_ends_an_operators_idle_stream(cluster):
 
 def test_forced_reset_does_not_wait_for_a_connected_silent_host(cluster):
     host = cluster.host("w1")
-    host.is_mute = True
+    host.is_silent = True
     cluster.start("reset", FORCED)
     with pytest.raises(Refused, match="being removed"):
         cluster.call("FetchSecret", host, name=SECRET.name)
@@ -227,7 +227,7 @@ def test_forced_reset_aborts_every_rollout_and_nothing_else(cluster):
 
 @pytest.mark.parametrize("repeated", [False, True])
 def test_forced_reset_aborts_a_rollout_that_the_host_stalls(cluster, repeated):
-    cluster.host("w1").is_mute = True
+    cluster.host("w1").is_silent = True
     if repeated:
         cluster.runner.abort(cluster.runner.begin("reset", FORCED).id)
     stalled = cluster.start("restart", RestartArguments("kubelet", hosts=("w1",)))
@@ -248,7 +248,7 @@ def test_forced_reset_needs_the_role_to_abort_the_rollout(cluster):
 
 
 def test_forced_reset_does_not_queue_behind_a_reset_that_another_host_stalls(cluster):
-    cluster.host("w2").is_mute = True
+    cluster.host("w2").is_silent = True
     ahead = cluster.start("reset", ResetArguments("w2"))
     assert cluster.run("reset", FORCED).status == "succeeded"
     assert cluster.host("w1").specs[-1].stage == "absent"

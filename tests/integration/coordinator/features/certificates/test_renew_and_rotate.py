@@ -76,7 +76,7 @@ def test_rotation_can_stop_between_steps_and_hosts_can_join(encrypted):
 
 def test_rotation_gives_a_half_joined_worker_the_keys_without_waiting_for_it(encrypted):
     publisher = encrypted.coordinator.publisher
-    encrypted.join("w9", is_mute=True)
+    encrypted.join("w9", is_silent=True)
     encrypted.abort()
     publisher.update_host("w9", stage="node")
     before = publisher.spec("w9")

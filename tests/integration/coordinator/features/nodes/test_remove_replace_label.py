@@ -134,7 +134,7 @@ def test_a_removed_host_leaves_nothing_in_memory(cluster):
 
 
 def test_labels_are_kept_only_for_the_last_removed_hosts(cluster, monkeypatch):
-    monkeypatch.setattr("kubefort_coordinator.core.operations.reset.LABELS_KEPT", 2)
+    monkeypatch.setattr("kubefort_coordinator.core.operations.reset_phases.LABELS_KEPT", 2)
     coordinator = cluster.coordinator
     coordinator.publisher.update_host("w1", labels={"rack": "7"})
     removal_times = {"a-newer": 2.0, "b-older": 1.0, "w2": 3.0}  # w2 has rejoined

@@ -4,7 +4,8 @@ import pytest
 import yaml
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.operations.operation import DrainSettings, ResetArguments
-from kubefort_coordinator.core.operations.reset import RemoveEtcdMember, require_consent
+from kubefort_coordinator.core.operations.reset import require_consent
+from kubefort_coordinator.core.operations.reset_phases import RemoveEtcdMember
 from kubefort_coordinator.core.phases.detach import await_volumes
 
 from tests.explore.objects import pod

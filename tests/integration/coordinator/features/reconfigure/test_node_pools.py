@@ -10,7 +10,7 @@ from kubefort.model.operations.operation import LabelArguments, NodeArguments, N
 from kubefort.model.settings.cluster import HostEntry, HostFile, NodePool
 from kubefort.model.settings.host_files import secret_name, sources
 from kubefort_coordinator.core.operations import bootstrap
-from kubefort_coordinator.core.operations.reset import DeleteHost
+from kubefort_coordinator.core.operations.reset_phases import DeleteHost
 from kubefort_coordinator.features.apply import view
 from kubefort_coordinator.features.reconfigure import node_pools
 from kubefort_coordinator.features.reconfigure.settings import OPERATION_TYPE
@@ -274,7 +274,7 @@ def test_plan_names_the_hosts_that_get_files_and_the_token_for_a_missing_host(po
 
 def test_host_that_has_only_enrolled_gets_the_new_settings(empty):
     apply(empty, {"nodePools": [GPU]})
-    empty.join("gpu-1", token=token(empty, "gpu"), is_mute=True)
+    empty.join("gpu-1", token=token(empty, "gpu"), is_silent=True)
     empty.abort("join")
     assert (record(empty, "gpu-1").stage, max_pods(empty, "gpu-1")) == ("enrolled", 30)
     apply(empty, {"nodePools": [{**GPU, "kubelet": {"maxPods": 40}}]})

@@ -174,7 +174,7 @@ def run_earlier_version(cluster):
 def obey_shutdowns(cluster):
     async def report_done(agent, _, order):
         status = NodeStatus(agent.host.spec.generation, True, agent.host.facts, shutdown=ShutdownStatus(order.step))
-        agent.host.is_mute = True
+        agent.host.is_silent = True
         agent.send(fleet_pb2.ConnectRequest(status=document.encode(status)))
 
     for host in cluster.hosts:

@@ -103,7 +103,7 @@ def test_a_dead_host_that_still_looks_connected_is_left_out(cluster):
 
 def test_a_connected_host_that_does_not_report_blocks_the_restore(cluster):
     lose_majority(cluster)
-    cluster.host("w1").is_mute = True
+    cluster.host("w1").is_silent = True
     with pytest.raises(Unavailable, match="w1"):
         perform(cluster, host="cp2", hosts=SURVIVORS)
     assert cluster.operation().kind == "etcd-snapshot"

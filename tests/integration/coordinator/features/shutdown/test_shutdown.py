@@ -147,12 +147,12 @@ def test_an_operation_is_suspended_and_continues_after_power_on(cluster, coordin
         cluster.crash_coordinator()
     for host in cluster.hosts:
         host.orders.clear()
-        host.is_stuck, host.is_mute = False, True
+        host.is_stuck, host.is_silent = False, True
     cluster.power_on(*names)
     cluster.wait(5)
     assert cluster.coordinator.shutdown.suspends == coordinator_stays_on, "only a host's report ends a shutdown"
     for host in cluster.hosts:
-        host.is_mute = False
+        host.is_silent = False
     assert cluster.finish("restart").status == "succeeded"
     assert steps(cluster) == on_all(cluster, ())
 

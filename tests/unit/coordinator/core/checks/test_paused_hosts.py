@@ -11,7 +11,7 @@ from kubefort_coordinator.features.virtual_ip import rotate_key
 
 def test_waiting_for_a_paused_host_fails_after_the_grace_period(cluster):
     coordinator, until = cluster.coordinator, cluster.now + 600
-    cluster.host("w1").is_mute = True
+    cluster.host("w1").is_silent = True
     coordinator.publisher.update_host("w1", paused_until=until)
     assert "w1 to apply generation" in not_converged(coordinator, "w1")
     cluster.wait(11)

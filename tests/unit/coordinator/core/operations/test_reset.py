@@ -6,7 +6,7 @@ from kubefort.model.hosts.status import Check
 from kubefort.model.operations.operation import ApplyArguments, LoadBalancerArguments, ResetArguments
 from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.engine.phase import DONE
-from kubefort_coordinator.core.operations.reset import RemoveEtcdMember
+from kubefort_coordinator.core.operations.reset_phases import RemoveEtcdMember
 from kubefort_coordinator.features.apply.planner import plan
 
 

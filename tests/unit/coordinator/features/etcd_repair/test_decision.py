@@ -135,7 +135,7 @@ def test_the_only_member_is_never_rebuilt(simulate):
 
 
 def test_no_rebuild_while_another_operation_runs(cluster):
-    cluster.host("cp3").is_mute = True
+    cluster.host("cp3").is_silent = True
     report(cluster, "cp2", exited(LOST))
     cluster.start("vip-move", VipMoveArguments("cp3"))
     assert (due(cluster), cluster.operation().status) == (None, "running")

@@ -355,12 +355,12 @@ def test_a_refusal_is_recorded_once(rack, change, reason):
 def test_a_host_that_vanishes_while_it_updates_its_packages_is_left_alone(rack):
     def hang(spec):
         if spec.reboot and spec.reboot.action == "update":
-            worker.is_mute = True
+            worker.is_silent = True
 
     worker = rack.cluster.host("w1")
     worker.on_apply = hang
     rack.cluster.start("reboot", RebootArguments(hosts=("w1",), update=True))
-    rack.cluster.wait_until(lambda: worker.is_mute, within=300)
+    rack.cluster.wait_until(lambda: worker.is_silent, within=300)
     rack.fail("w1")
     rack.wait(150)
     assert (rack.machines["w1"].log, rack.refusal("w1"), rack.events("FencingRefused")) == ([], "InOperation", ["w1"])

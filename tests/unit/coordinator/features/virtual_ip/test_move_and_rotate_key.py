@@ -126,12 +126,12 @@ def test_rotation_accepts_then_uses_then_drops_keys(cluster):
 
 
 def test_new_key_is_not_used_until_every_host_has_it(cluster):
-    cluster.host("cp2").is_mute = True
+    cluster.host("cp2").is_silent = True
     id = start_and_wait(cluster, *ROTATION)
     assert waiting_for(cluster) == f"cp2 to apply generation {cluster.host('cp2').spec.generation}"
     assert (record(cluster).vip_send_key, len(record(cluster).vip_keys)) == (1, 2)
     cluster.abort()
-    cluster.host("cp2").is_mute = False
+    cluster.host("cp2").is_silent = False
     assert succeeds(cluster.run(*ROTATION)).id == id
     assert [key.id for key in record(cluster).vip_keys] == [2]
 
@@ -153,7 +153,7 @@ def test_first_key_enables_authentication_in_compatible_steps(cluster):
 
 
 def test_reset_aborts_a_key_rotation(cluster):
-    cluster.host("cp3").is_mute = True
+    cluster.host("cp3").is_silent = True
     id = start_and_wait(cluster, *ROTATION)
     cluster.start("reset", ResetArguments("cp3", force=True))
     assert cluster.operation(id).status == "aborted"

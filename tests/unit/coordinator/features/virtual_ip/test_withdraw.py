@@ -23,7 +23,7 @@ HOSTS = ("cp1", "cp2", "cp3")
 def anycast(simulate):
     cluster = simulate(3, 1)
     for name in HOSTS:
-        cluster.host(name).is_mute = True
+        cluster.host(name).is_silent = True
     change(cluster, vip=ANYCAST)
     for name in HOSTS:
         report(cluster, name)

@@ -89,7 +89,7 @@ def test_unreachable_worker_can_be_skipped_and_upgraded_later(cluster):
 def test_skipped_worker_that_is_connected_cannot_fail_or_delay_the_upgrade(simulate):
     cluster = simulate(1, 1)
     cluster.host("w1").preflight = (Check("Forged", "error", "no"),)
-    cluster.host("w1").is_mute = True
+    cluster.host("w1").is_silent = True
     assert upgrade(cluster, skipped=("w1",)).status == "succeeded"
 
 
