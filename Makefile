@@ -191,7 +191,7 @@ timing: $(READY) apt-test ## Run the integration tests that measure failover tim
 .PHONY: test
 test: check-test $(READY) ## Run lint, unit and integration (root)
 	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) apt-test  # apt runs while mypy does
-	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 unit integration  # unit tests fill the others' waits
+	@$(MAKE) --no-print-directory unit integration
 
 .PHONY: mutate
 mutate: $(READY) ## Run mutation tests on the pure logic; CORE=quorum selects one module
