@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 
 from tests.lab import proxy
@@ -51,6 +52,17 @@ def healthy_at_once() -> Iterator[None]:
     """Do not wait for simulated components to stay healthy in real time. tests/explore has the real wait."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("kubefort_coordinator.core.checks.startup.STABLE_S", 0.0)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def loggers_follow_the_configuration() -> Iterator[None]:
+    """Keep a test that sets up logging from binding the modules' loggers for good: the simulator reads their errors."""
+    configure = structlog.configure
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            structlog, "configure", lambda **options: configure(**options | {"cache_logger_on_first_use": False})
+        )
         yield
 
 

@@ -20,10 +20,16 @@ from kubefort_coordinator.main import main
 _DOWNLOAD_PORTS = (80, 443)
 """Tests download the binaries that they run, perhaps from a mirror with a private address."""
 _CLOSED_PORT = "127.0.0.1:1"
+_SO_NETNS_COOKIE = 71
 
 
-def _namespace() -> int:
-    return os.stat("/proc/thread-self/ns/net").st_ino
+def _namespace_of(client: socket.socket) -> bytes:
+    return client.getsockopt(socket.SOL_SOCKET, _SO_NETNS_COOKIE, 8)
+
+
+def _namespace() -> bytes:
+    with socket.socket() as client:
+        return _namespace_of(client)
 
 
 def _is_made_up(host: str | None, port: int | None) -> bool:
@@ -47,7 +53,7 @@ def only_this_machine() -> Iterator[None]:
 
     def connect(client: socket.socket, address: Any) -> None:
         is_tcp = client.family in (socket.AF_INET, socket.AF_INET6) and client.type == socket.SOCK_STREAM
-        if is_tcp and _is_made_up(*address[:2]) and _namespace() == own_namespace:
+        if is_tcp and _is_made_up(*address[:2]) and _namespace_of(client) == own_namespace:
             raise OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
         real_connect(client, address)
 

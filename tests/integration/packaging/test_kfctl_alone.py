@@ -125,9 +125,12 @@ def site() -> Iterator[Site]:
     with download_site.serving_site() as served:
         download_site.publish_release(served)
         served.files[f"/kubernetes/kubernetes/raw/v1.36.2/{CONSTANTS}"] = KUBEADM_CONSTANTS
-        for name in ("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"):
-            served.image(name, "v1.36.2", name.encode())
-        served.image("pause", "3.10.1", b"pause")
+        tags = dict.fromkeys(("kube-apiserver", "kube-controller-manager", "kube-scheduler", "kube-proxy"), "v1.36.2")
+        kubeadm = download_site.KUBEADM
+        for name, tag in {**tags, "pause": "3.10.1"}.items():
+            served.image(name, tag, name.encode())
+            kubeadm += f"echo registry.k8s.io/{name}:{tag}\n".encode()
+        served.publish("/release/v1.36.2/bin/linux/amd64/kubeadm", kubeadm)
         download_site.publish_runtime(served)
         yield served
 

@@ -17,7 +17,11 @@ from tests.explore.etcd import Member, Raft
 from tests.explore.kubernetes import Api, Kubelet
 
 ETCD_VERSION = "3.6.13"
-_LOOPBACK = ("https://127.", "https://localhost:")
+
+
+def _is_real(server: str) -> bool:
+    """A test's real API server is on loopback, and has a free port instead of a host's 6443."""
+    return server.startswith(("https://127.", "https://localhost:")) and not server.endswith(":6443")
 
 
 class ControlPlane:
@@ -40,11 +44,11 @@ class ControlPlane:
         real_request, real_lines = http.request, http.lines
 
         def request(tls: Any, server: str, *arguments: Any, **options: Any) -> Awaitable[http.Response]:
-            send = real_request if server.startswith(_LOOPBACK) else self._request
+            send = real_request if _is_real(server) else self._request
             return send(tls, server, *arguments, **options)
 
         def lines(tls: Any, server: str, *arguments: Any) -> AsyncGenerator[bytes]:
-            watch = real_lines if server.startswith(_LOOPBACK) else self._watch
+            watch = real_lines if _is_real(server) else self._watch
             return watch(tls, server, *arguments)
 
         with patch.multiple(http, request=request, lines=lines):

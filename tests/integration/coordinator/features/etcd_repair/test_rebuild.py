@@ -220,7 +220,9 @@ async def test_a_lost_member_is_rebuilt_and_two_lost_ones_are_not_touched(hosts:
     await hosts.lose("cp2")
 
     async def rebuilt() -> None:
-        assert [state.status for state in hosts.runner.states()] == ["succeeded"], hosts.runner.states()
+        assert [state.status for state in hosts.runner.states()] == ["succeeded"], [
+            phase.waiting_for for state in hosts.runner.states() for phase in state.phases
+        ]
 
     await eventually(rebuilt, seconds=120)
     await eventually(hosts.healthy)
