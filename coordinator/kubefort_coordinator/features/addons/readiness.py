@@ -163,7 +163,8 @@ async def check(
     faults = _faults_worst_first(relevant_pods)
     # If no relevant pod has a fault, the pods that were left out explain why too few are ready.
     were_pods_left_out = bool(only_on_node) or len(relevant_pods) < len(pods)
-    if not faults and were_pods_left_out:
+    only_awaits_min_ready_seconds = is_daemon_set and ready >= wanted
+    if not faults and (were_pods_left_out or only_awaits_min_ready_seconds):
         return AddonState(addon, ready)
 
     worst_fault = await _with_last_log_line(api, addon.namespace, faults[0]) if faults else None
