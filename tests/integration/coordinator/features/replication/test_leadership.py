@@ -33,6 +33,7 @@ from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.features.backups.phases import SaveSnapshot
 from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.power.lost_quorum import LostQuorum
 from kubefort_coordinator.features.registry import with_features
@@ -242,6 +243,22 @@ def test_restore_returns_to_etcd_without_old_state_or_revoked_keys(cluster):
         with pytest.raises(KubefortError, match="older data"):
             stale.step()
         assert not stale.is_leader
+
+
+def test_no_phase_runs_before_etcd_has_the_journal(cluster, monkeypatch):
+    phases, run = [], SaveSnapshot.run
+
+    def noted(phase, coordinator):
+        phases.append(phase.name)
+        return run(phase, coordinator)
+
+    monkeypatch.setattr(SaveSnapshot, "run", noted)
+    with stalled_etcd():
+        cluster.do(lambda: [asyncio.create_task(request_snapshot(cluster))])
+        cluster.wait(2)
+        assert (cluster.operation("etcd-snapshot").status, phases) == ("running", [])
+    assert cluster.finish("etcd-snapshot").status == "succeeded"
+    assert phases
 
 
 def test_nothing_leaves_the_coordinator_before_etcd_has_it(cluster):
