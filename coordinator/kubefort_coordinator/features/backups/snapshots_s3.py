@@ -368,7 +368,7 @@ class _ExaminedBackups:
     """The result of reading the coordinator state in each backup of a directory.
 
     Attributes:
-        saved_at: When each usable backup was saved, in seconds since 1970.
+        saved_at: When each usable backup was saved, in seconds since 1970, by its writer's clock.
         errors: Why each of the other backups is not usable.
         unverified_writers: For the backups that nothing verifies: hash of the first fleet CA → URL of its last backup.
     """
@@ -396,8 +396,7 @@ async def _select_newest_backup(
             "the backups have different fleet CAs, so some are forged or from another cluster",
             f"pass your cluster's --ca-cert-hash, or the URL of a backup that you trust; the last of each: {choices}",
         )
-    # Of two backups with the same time, `max` takes the earlier upload. The later one is a copy.
-    newest = max(examined.saved_at, key=lambda backup: examined.saved_at[backup])
+    newest = _saved_last(examined.saved_at)
 
     skip_reasons = []
     for later_upload in backups[backups.index(newest) + 1 :]:
@@ -417,6 +416,18 @@ async def _select_newest_backup(
     return _Selection(newest, notes=(f"later uploads were skipped: {format_names(skip_reasons, 5)}",))
 
 
+def _saved_last(saved_at: Mapping[S3Object, float]) -> S3Object:
+    """Return the backup that was saved last, given their writers' times in the order of their upload."""
+
+    def lateness(backup: S3Object) -> tuple[float, float]:
+        # No backup was saved after its upload, but the writer's clock may have been ahead. A store may count only
+        # whole seconds, so that clock still orders the uploads of one second.
+        return min(saved_at[backup], backup.time + SKEW_S), saved_at[backup]
+
+    # Of two backups with the same time, `max` takes the earlier upload. The later one is a copy.
+    return max(saved_at, key=lateness)
+
+
 async def _examine_backups(
     store: Bucket, backups: Sequence[S3Object], scratch: Path, secret: str, trusted: Collection[str]
 ) -> _ExaminedBackups:
@@ -431,8 +442,7 @@ async def _examine_backups(
             files.write(scratch, await store.read(backup, state_size), 0o600)
             state = backup_file.read_state(scratch, secret)
             unverified_warning = backup_origin.verify(state, url, secret, trusted)
-            # No backup was saved after its upload, but the writer's clock may have been ahead.
-            examined.saved_at[backup] = min(backup_origin.created(state), backup.time + SKEW_S)
+            examined.saved_at[backup] = backup_origin.created(state)
             if unverified_warning is not None:
                 first_ca_hash = backup_origin.ca_cert_hashes(state)[0]
                 examined.unverified_writers[first_ca_hash] = url

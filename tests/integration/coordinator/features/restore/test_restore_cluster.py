@@ -497,6 +497,18 @@ def test_the_newest_backup_in_s3_is_the_one_that_the_cluster_saved_last(cluster,
     assert own in refusal.value.hint
 
 
+def test_a_clock_that_is_ahead_still_orders_the_uploads_of_one_second(cluster, store, monkeypatch, tmp_path):
+    yesterday = datetime.datetime.fromtimestamp(cluster.now - 86400, datetime.UTC).replace(tzinfo=None)
+    monkeypatch.setattr("moto.s3.models.utcnow", lambda: yesterday)
+    bucket = Bucket(store, "cluster", s3_keys.of_user())
+    for name in ("a.tar", "b.tar"):
+        back_up(cluster, name)
+        cluster.do(bucket.put(cluster.directory / name))
+        cluster.wait(60)
+    found = cluster.do(snapshots_s3.download_backup("s3://backups", store.endpoint, tmp_path / "found", KEY, ()))
+    assert found.name.endswith("/b.tar")
+
+
 @pytest.mark.parametrize(
     "name", ["prod", "prod/z-cut.tar", "prod/z-nested.tar", "prod/z-locked.tar", "prod/a-locked.tar"]
 )
