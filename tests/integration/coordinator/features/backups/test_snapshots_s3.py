@@ -108,6 +108,16 @@ def test_a_save_fails_if_its_upload_does_and_the_next_one_catches_up(cluster, st
     assert reasons(cluster) == set()
 
 
+def test_a_save_fails_if_the_store_lists_its_objects_but_takes_none(cluster, store, monkeypatch):
+    def refuse(*_, **__):
+        raise OSError("quota exceeded")
+
+    use(cluster, store)
+    monkeypatch.setattr(Minio, "put_object", refuse)
+    assert "quota exceeded" in failure(cluster, "a")
+    assert reasons(cluster) == {"OperationFailed", "SnapshotNotUploaded"}
+
+
 def test_a_store_that_is_down_is_only_a_finding_for_the_schedule_and_an_upgrade(cluster, store_that_is_down):
     coordinator = cluster.coordinator
     use(cluster, store_that_is_down)

@@ -6,11 +6,13 @@ import pytest
 from kubefort.errors import KubefortError
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Pending
+from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.operations.reboot import RebootArguments
 from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.reboot.schedule import due
 from msgspec.structs import replace
 
+from tests.explore import rest
 from tests.explore.crashes import Killer
 from tests.explore.objects import budget, cordons, evictions, pod
 
@@ -127,6 +129,32 @@ def test_a_host_that_does_not_return_pauses_and_is_not_rebooted_again(cluster):
     cluster.power_on("w1")
     cluster.wait_until(lambda: "uncordon w1" in cordons(cluster.writes))
     assert (cluster.resume().status, machines.log) == ("succeeded", ["reboot w1", "reboot w2"])
+
+
+@pytest.mark.parametrize(("timeout", "status"), [("2m", "paused"), ("2h", "succeeded")])
+def test_a_host_has_the_reboot_timeout_to_return(cluster, timeout, status):
+    def start_w1():
+        cluster.host("w1").lost = False
+        cluster.power_on("w1")
+
+    Machines(cluster).dead.add("w1")
+    cluster.kfctl(f"node reboot w1 --yes --reboot-timeout={timeout} --timeout=1s")
+    cluster.later(3600, start_w1)
+    assert cluster.finish().status == status
+
+
+def test_a_refused_uncordon_is_tried_until_the_drain_timeout_and_then_in_the_background(cluster):
+    def refuse_uncordon(request):
+        is_uncordon = not request.is_dry_run and cordons([request]) == ["uncordon w1"]
+        return rest.status(500, "InternalError") if is_uncordon else None
+
+    accept = cluster.intercept(refuse_uncordon)
+    state = reboot(cluster, "w1", drain=DrainSettings(timeout_s=90.0))
+    assert (state.status, "--on-drain-timeout=ignore" in state.hint) == ("paused", True)
+    cluster.wait(600)
+    assert cluster.node("w1")["spec"].get("unschedulable")
+    accept()
+    cluster.wait_until(lambda: not cluster.node("w1")["spec"].get("unschedulable"), within=60)
 
 
 def test_a_drain_keeps_the_cordon_that_a_stopped_reboot_left(cluster):

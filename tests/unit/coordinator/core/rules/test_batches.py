@@ -21,6 +21,8 @@ OSD = {"app": "osd"}
         (pods("web", "abc"), {}, False, "abc"),
         (pods("db", "abd", claims=CLAIM), {}, False, "ac"),
         (pods("db", "abd", claims=CLAIM), {}, True, "ac"),
+        (pods("db", "abde", claims=CLAIM), {}, True, "ac"),  # two of four are no majority
+        (pods("db", "abdef", claims=CLAIM), {}, True, "abc"),
         (pods("db", "abd", spec=APART), {}, True, "ac"),
         (
             pods("one", "a", labels=OSD, claims=CLAIM) + pods("two", "b", labels=OSD, claims=CLAIM),
