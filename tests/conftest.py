@@ -48,14 +48,6 @@ def no_own_clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 
 @pytest.fixture(scope="session", autouse=True)
-def healthy_at_once() -> Iterator[None]:
-    """Do not wait for simulated components to stay healthy in real time. tests/explore has the real wait."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("kubefort_coordinator.core.checks.startup.STABLE_S", 0.0)
-        yield
-
-
-@pytest.fixture(scope="session", autouse=True)
 def loggers_follow_the_configuration() -> Iterator[None]:
     """Keep a test that sets up logging from binding the modules' loggers for good: the simulator reads their errors."""
     configure = structlog.configure

@@ -43,6 +43,7 @@ from kubefort_coordinator.core.clients.kubernetes import http
 from tests.bench.busy_api import Key, key_of
 from tests.bench.busy_cluster import NODE_MIB, NODE_MILLICORES, START_S, STOP_S, TENANT, TYPO, BusyCluster
 from tests.explore import simulation as explorer
+from tests.explore import templates
 from tests.explore.bundles import bundle
 from tests.explore.etcd import Raft
 from tests.explore.host import KUBELET, Agent, Host, Process
@@ -329,14 +330,14 @@ class BusySimulation(explorer.Simulation):
 def new_state(directory: Path) -> explorer.State:
     """Set up a coordinator on a machine of its own, without hosts."""
     machine = Host("coordinator", explorer.ADDRESS)
-    explorer.set_up(directory, machine)
-    return explorer.State(explorer.next_noon(), apart=machine)
+    templates.set_up(directory, machine)
+    return explorer.State(templates.next_noon(), apart=machine)
 
 
 @contextlib.contextmanager
 def simulated(hosts: int, seed: int) -> Iterator[BusySimulation]:
     """Yield a cluster without workloads."""
-    with tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY) as name:
+    with tempfile.TemporaryDirectory(dir=templates.IN_MEMORY) as name:
         simulation = BusySimulation(Path(name), new_state(Path(name)), seed)
         with simulation:
             simulation.bootstrap(hosts)

@@ -17,6 +17,7 @@ from tests.bench import busy
 from tests.bench.busy_api import Key, key_of
 from tests.bench.busy_cluster import TYPO, BusyCluster
 from tests.explore import simulation as explorer
+from tests.explore import templates
 from tests.explore.rest import Object
 
 HOUR_S = 3600.0
@@ -158,7 +159,7 @@ class Site:
 @functools.cache
 def _template(workers: int) -> tuple[tempfile.TemporaryDirectory[str], bytes]:
     """Bootstrap a cluster. Return its directory, and its state and objects as a pickle."""
-    directory = tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY)
+    directory = tempfile.TemporaryDirectory(dir=templates.IN_MEMORY)
     state = busy.new_state(Path(directory.name))
     with CoarseSimulation(Path(directory.name), state) as simulation:
         simulation.bootstrap(busy.CONTROL_PLANES + workers)
@@ -171,7 +172,7 @@ def with_workers(workers: int) -> Iterator[Site]:
     """Yield a copy of a cluster without workloads. Each size is bootstrapped once in a process."""
     template, pickled = _template(workers)
     state, cluster = pickle.loads(pickled)
-    with tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY) as directory:
+    with tempfile.TemporaryDirectory(dir=templates.IN_MEMORY) as directory:
         shutil.copytree(template.name, directory, dirs_exist_ok=True)
         simulation = CoarseSimulation(Path(directory), state)
         simulation.cluster = cluster

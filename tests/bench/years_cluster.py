@@ -28,7 +28,7 @@ from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.desired import key_versions
 from kubefort_coordinator.features.backups.snapshot_contents import SnapshotContents
 
-from tests.explore import rpc
+from tests.explore import rpc, templates
 from tests.explore import simulation as explorer
 from tests.explore.bundles import bundle
 from tests.explore.dates import dates_follow_time
@@ -158,13 +158,13 @@ class AgingSimulation(explorer.Simulation):
     agent_class = RenewingAgent
 
     def __init__(self, directory: Path, *, apart: bool) -> None:
-        state = explorer.State(explorer.next_noon())
+        state = explorer.State(templates.next_noon())
         if apart:
             first = state.apart = Host("coordinator", explorer.ADDRESS)
         else:
             first = AgingHost("cp1", "192.0.2.1")
             state.hosts.append(first)
-        explorer.set_up(directory, first)
+        templates.set_up(directory, first)
         super().__init__(directory, state, etcd_versions={})
         self.renewals = 0
         self._host_numbers = itertools.count(2)
@@ -235,7 +235,7 @@ class AgingSimulation(explorer.Simulation):
         )
         self.begin(BootstrapArguments(cluster, "cp1", HOSTS))
         assert self.kubernetes is not None, self.operations[0].error
-        self.kubernetes.put("deployments", explorer.WEB)
+        self.kubernetes.put("deployments", templates.WEB)
         authentication = {"name": "extension-apiserver-authentication", "namespace": "kube-system"}
         self.kubernetes.put("configmaps", {"metadata": authentication})
         self.loop.run_for(900.0)
@@ -245,7 +245,7 @@ class AgingSimulation(explorer.Simulation):
 @contextlib.contextmanager
 def simulated(*, apart: bool) -> Iterator[AgingSimulation]:
     """Yield a new cluster with HOSTS and an application."""
-    with tempfile.TemporaryDirectory(dir=explorer.IN_MEMORY) as name:
+    with tempfile.TemporaryDirectory(dir=templates.IN_MEMORY) as name:
         simulation = AgingSimulation(Path(name), apart=apart)
         with simulation:
             simulation.bootstrap()

@@ -30,7 +30,8 @@ from tests.explore.host import BAD_VALUE, COMPONENTS, ETCD, Host
 from tests.explore.operator import Operator
 from tests.explore.promises import Violation
 from tests.explore.sequence import run
-from tests.explore.simulation import RELEASES, cluster
+from tests.explore.simulation import RELEASES
+from tests.explore.templates import in_use
 
 MAX_STEPS, MAX_HOSTS = 20, 7
 BATCH = 10
@@ -110,7 +111,7 @@ class Explorer(RuleBasedStateMachine):
     @initialize(control_planes=st.sampled_from((3, 3, 3, 1)), length=st.sampled_from((0, *range(2, MAX_STEPS + 1))))
     def bootstrap(self, control_planes: int, length: int) -> None:
         self.control_planes, self.left = control_planes, 0 if self.tally.is_complete else length
-        self.simulation = self.cleanup.enter_context(cluster(control_planes))
+        self.simulation = self.cleanup.enter_context(in_use(control_planes))
 
     def step(self, name: str, line: str, pace: str) -> None:
         """Take a step, unless the sequence is over or there is no `line`. `pace` says how much time passes then."""

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 from tests.explore import steps
 from tests.explore.operator import Operator
 from tests.explore.promises import Violation
-from tests.explore.simulation import cluster
+from tests.explore.templates import in_use
 
 
 def run(control_planes: int, lines: Sequence[str], *, apart: bool = False) -> list[str]:
     """Return what the operator did. Raises Violation, with a note that says how it came about."""
-    with cluster(control_planes, apart=apart) as simulation:
+    with in_use(control_planes, apart=apart) as simulation:
         operator = Operator(simulation)
         try:
             for line in lines:

@@ -1,12 +1,14 @@
 """Root's shell on a simulated host: the real kfctl, with that host's files, processes and side of the network."""
 
 import contextlib
+import functools
 import io
 import ssl
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 from unittest.mock import patch
 
+import click
 from click.testing import CliRunner, Result
 from kfctl.local.enrolment import EnrolledHost
 from kfctl.local.probes import AddressResponse
@@ -102,3 +104,15 @@ class Shell(HostProcess):
             return AddressResponse(True, True, serving, trust.status())
         except KubefortError as error:
             return AddressResponse(True, True, serving, rejects=isinstance(error, Refused))
+
+
+@functools.lru_cache(maxsize=256)
+def script_flags(words: Sequence[str]) -> list[str]:
+    """Return the flags with which a script runs the command that starts with `words`."""
+    command: Any = cli
+    for word in words:
+        if isinstance(command, click.Group):
+            command = command.get_command(click.Context(command), word)
+    known = {name for each in command.params for name in each.opts}
+    flags = {"--output": ["--output=json"], "--yes": ["--yes"], "--timeout": ["--timeout=1s"]}
+    return [each for name, given in flags.items() if name in known for each in given]

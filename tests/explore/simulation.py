@@ -5,46 +5,30 @@ By default the coordinator starts on cp1, and with three control-plane hosts eac
 
 import asyncio
 import contextlib
-import functools
-import logging
-import os
-import pickle
 import pkgutil
 import random
 import shutil
-import sys
 import tempfile
-import threading
-import time
 from collections.abc import AsyncGenerator, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-import click
 import msgspec
-import structlog
 from click.testing import Result
-from kfctl.api import credentials
-from kfctl.main import cli
 from kubefort import __version__
-from kubefort.config import flag_probe
 from kubefort.errors import Unavailable
 from kubefort.kubeadm.names import COORDINATOR_ADDRESS
 from kubefort.model import document
 from kubefort.model.hosts.spec import EtcdMembership
 from kubefort.model.operations.operation import BootstrapArguments, OperationState
-from kubefort.model.settings.cluster import Cluster, HostEntry, StoreSetting, VirtualIP
 from kubefort.pki import identity
-from kubefort.system import files, paths
-from kubefort.system.etcdutl import DatabaseSummary
+from kubefort.system import paths
 from kubefort.system.paths import ENROLMENT_PORT, FLEET_PORT
 from kubefort.v1 import fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub
-from kubefort_coordinator.core.checks.startup import STABLE_S
 from kubefort_coordinator.core.clients.kubernetes import http
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
@@ -53,27 +37,21 @@ from kubefort_coordinator.core.pki import tokens
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import budget, sampled_log
 from kubefort_coordinator.features.registry import FEATURES
-from kubefort_coordinator.main import setup
 
-from tests.explore import rest, rpc, subprocesses
-from tests.explore.bundles import bundle
+from tests.explore import rest, rpc
 from tests.explore.etcd import Data, Member, Raft
 from tests.explore.host import API_SERVER, BAD_UNIT, ETCD, KUBELET, Agent, Host
 from tests.explore.kubernetes import EVICTED_S, NOT_READY_S, Api
 from tests.explore.loop import Loop
-from tests.explore.objects import deployment
 from tests.explore.process import (
     HERE,
     CoordinatorProcess,
     HostProcess,
-    Inline,
-    LeaseEvent,
-    LeaseThread,
     has_state,
-    run_coroutine_inline,
 )
 from tests.explore.promises import Promises
-from tests.explore.shell import Shell
+from tests.explore.replacements import OUTSIDE, REPLICATION, clocks, errors_into
+from tests.explore.shell import Shell, script_flags
 from tests.explore.shortcuts import FOR_LONG_RUNS, SHORTCUTS
 
 RELEASES = {"v1.34.3": "3.5.26", "v1.35.6": "3.6.13", "v1.36.2": "3.6.13"}
@@ -91,8 +69,6 @@ CONTROLLERS = (
 ADDRESS, VIP = "192.0.2.254", "192.0.2.250"
 IDLE_S, STALLED_S, LONGEST_S = 60.0, 2400.0, 6 * 3600.0
 """A cluster has settled if nothing has happened for this long without and with a running operation, or else at last."""
-WEB = deployment("web")
-IN_MEMORY = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
 @dataclass
@@ -183,74 +159,22 @@ class Simulation:
         self._kept.close()
 
     def _replacements(self) -> Iterator[contextlib.AbstractContextManager[Any]]:
-        async def verified(*_: object) -> DatabaseSummary:
-            return DatabaseSummary(1, 1)
-
-        def read(path: str) -> bytes:
-            return b"" if path.startswith(f"{paths.PKI}/") else HERE.get().path(path).read_bytes()
-
-        real_sleep, own_thread = time.sleep, threading.get_ident()
-
-        def sleep(seconds: float) -> None:
-            """A thread that an earlier test has left behind must not move the clock."""
-            (self.loop.block if threading.get_ident() == own_thread else real_sleep)(seconds)
-
-        clock, replication = self.loop.time, "kubefort_coordinator.features.replication"
-        replaced: dict[str, Any] = {
-            "kubefort_coordinator.core.checks.startup.STABLE_S": STABLE_S,  # tests/conftest.py shortens it
-            "time.time": clock,
-            "time.monotonic": clock,
-            "time.thread_time": float,
-            "kubefort.system.log.verbatim": len,
-            "asyncio.run": self.loop.run,
-            "asyncio.get_running_loop": lambda: self.loop,  # a test changes records between two runs of the loop
-            "asyncio.run_coroutine_threadsafe": run_coroutine_inline,
-            "asyncio.create_subprocess_exec": subprocesses.start,
+        connections = {
             "asyncio.open_connection": self._open_connection,
-            "grpc.ssl_channel_credentials": lambda ca, key=b"", certificate=b"": certificate,
             "grpc.aio.secure_channel": self._secure_channel,
             "grpc.secure_channel": self._blocking_channel,
-            "time.sleep": sleep,
             "kubefort.pki.identity.fetch_ca": self._fetch_ca,
-            f"{replication}.election.threading": SimpleNamespace(Event=LeaseEvent, Thread=LeaseThread),
-            f"{replication}.keyspace.ThreadPoolExecutor": Inline,
-            f"{replication}.replica.ThreadPoolExecutor": Inline,
-            f"{replication}.replica._read": read,
-            f"{replication}.leadership.Server": self._server_class(),
+            f"{REPLICATION}.leadership.Server": self._server_class(),
             "kubefort_coordinator.features.backups.snapshots.SNAPSHOTS": _OnEachHost(self, paths.SNAPSHOTS),
-            "kubefort.config.flag_probe.judge": lambda *_: flag_probe.FlagProbeResult(),
-            "kubefort_coordinator.features.backups.snapshots.check": verified,
             "kubefort_coordinator.core.daemon.server.GrpcPort": partial(rpc.Port, self.tap),
-            "kubefort_coordinator.core.state.audit._to_journal": bool,  # this machine's log gets no entries
-            "kubefort_coordinator.core.daemon.server.ServerCertificate.credentials": lambda *_, **__: None,
         }
-        for name, value in (replaced | self.shortcuts).items():
+        for name, value in (clocks(self.loop) | OUTSIDE | connections | self.shortcuts).items():
             self.originals[name] = pkgutil.resolve_name(name)
             yield patch(name, value)
         yield patch.multiple(http, request=self._request, lines=self._lines, client_context=lambda *_: None)
         for each in (budget.TokenBucket, sampled_log.SampledLog, tokens.RateLimit):  # their default is the real clock
-            yield patch.object(each.__init__, "__defaults__", (clock,))
-        yield self._logged_errors()
-
-    @contextlib.contextmanager
-    def _logged_errors(self) -> Iterator[None]:
-        def keep(_: object, level: str, event: Any) -> Any:
-            # A leader that has lost its lease cannot store its last events and audit entries, and says so.
-            is_expected = isinstance(sys.exception(), Unavailable) and "exception" not in event
-            if not is_expected and not ((here := HERE.get(None)) and here.is_killed):
-                self.loop.errors.append(event)
-            raise structlog.DropEvent
-
-        before = structlog.get_config()
-        structlog.configure(
-            processors=[structlog.processors.format_exc_info, keep],
-            wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
-            cache_logger_on_first_use=False,
-        )
-        try:
-            yield
-        finally:
-            structlog.configure(**before)
+            yield patch.object(each.__init__, "__defaults__", (self.loop.time,))
+        yield errors_into(self.loop.errors)
 
     # The coordinator
 
@@ -687,78 +611,3 @@ class _OnEachHost:
 
 def _membership(raft: Raft) -> object:
     return raft.leader != 0, [(each.id, each.learner) for each in raft.members]
-
-
-@functools.lru_cache(maxsize=256)
-def script_flags(words: Sequence[str]) -> list[str]:
-    command: Any = cli
-    for word in words:
-        if isinstance(command, click.Group):
-            command = command.get_command(click.Context(command), word)
-    known = {name for each in command.params for name in each.opts}
-    flags = {"--output": ["--output=json"], "--yes": ["--yes"], "--timeout": ["--timeout=1s"]}
-    return [each for name, given in flags.items() if name in known for each in given]
-
-
-def next_noon() -> float:
-    """Return noon of the day after tomorrow. Certificates have the real time, so the simulated time must be later."""
-    return time.mktime((*time.localtime(time.time() + 2 * 86400)[:3], 12, 0, 0, 0, 0, -1))
-
-
-def set_up(directory: Path, host: Host) -> None:
-    """Give a machine a coordinator's state and root's credentials, as `kfctl init` does."""
-    root, key = directory / host.name, identity.new_key()
-    files.write(directory / "request", identity.new_csr(key, "admin"))
-    setup(Path(f"{root}{paths.COORDINATOR}"), host.address, directory / "request", directory / "operator")
-    leaf, end, ca = (directory / "operator").read_text().partition("-----END CERTIFICATE-----\n")
-    who = credentials.admitted(f"{host.address}:{FLEET_PORT}", identity.Identity(key, leaf + end, ca.lstrip()))
-    credentials.save(Path(f"{root}{paths.OPERATOR_CONFIG}"), who)
-
-
-@functools.cache
-def _template(
-    control_planes: int, releases: tuple[tuple[str, str], ...], apart: bool
-) -> tuple[tempfile.TemporaryDirectory[str], bytes]:
-    """Bootstrap a cluster with two workers, an application and a snapshot. Return its directory and its state."""
-    kept = tempfile.TemporaryDirectory(dir=IN_MEMORY)
-    directory, first = Path(kept.name), Host("coordinator", ADDRESS) if apart else Host("cp1", "192.0.2.1")
-    state = State(next_noon(), apart=first) if apart else State(next_noon(), hosts=[first])
-    set_up(directory, first)
-    planes = (HostEntry(f"cp{number + 1}", "control-plane") for number in range(control_planes))
-    entries = (*planes, HostEntry("w1", "worker"), HostEntry("w2", "worker"))
-    with Simulation(directory, state, dict(releases)) as simulation, tempfile.TemporaryDirectory() as bundles:
-        coordinator, loop = simulation.coordinator, simulation.loop
-        for version, etcd in releases:
-            made = bundle(Path(bundles, version), version, etcd=etcd)
-            coordinator.bundles.add(made)
-            state.releases |= {each.sha256: version for each in coordinator.bundles.artifacts(version)}
-        store: StoreSetting = "sqlite" if apart else "auto"
-        cluster = Cluster(releases[0][0], vip=VirtualIP(VIP), store=store, key_algorithm="ECDSA-P256")
-        simulation.begin(BootstrapArguments(cluster, "cp1", entries))
-        simulation.promises.check()
-        assert [(each.status, each.error) for each in simulation.operations] == [("succeeded", "")], (
-            simulation.operations[0].error
-        )
-        assert simulation.kubernetes is not None
-        simulation.kubernetes.put("deployments", WEB)
-        authentication = {"name": "extension-apiserver-authentication", "namespace": "kube-system"}
-        simulation.kubernetes.put("configmaps", {"metadata": authentication})
-        loop.run_for(900.0)
-        simulation.settle()
-        simulation.promises.check()
-        assert simulation.coordinator.store_kind == ("sqlite" if apart or control_planes < 3 else "etcd")
-        state.now = loop.now
-    return kept, pickle.dumps(state)
-
-
-@contextlib.contextmanager
-def cluster(control_planes: int, releases: dict[str, str] = RELEASES, *, apart: bool = False) -> Iterator[Simulation]:
-    """Yield a healthy cluster with this many control-plane hosts, and the workers w1 and w2.
-
-    With `apart`, it has `store: sqlite`, and its only coordinator runs on a machine of its own.
-    """
-    template, state = _template(control_planes, (*releases.items(),), apart)
-    with tempfile.TemporaryDirectory(dir=IN_MEMORY) as directory:
-        shutil.copytree(template.name, directory, dirs_exist_ok=True)
-        with Simulation(Path(directory), pickle.loads(state), releases) as simulation:
-            yield simulation

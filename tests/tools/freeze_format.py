@@ -45,7 +45,8 @@ from kubefort_coordinator.main import write_backup
 from tests.explore.bundles import bundle
 from tests.explore.host import Host
 from tests.explore.process import HostProcess
-from tests.explore.simulation import RELEASES, VIP, WEB, Simulation, State, set_up
+from tests.explore.simulation import RELEASES, VIP, Simulation, State
+from tests.explore.templates import WEB, set_up
 
 PASSPHRASE = "test passphrase, which protects nothing"
 NEXT_VERSION = "99.0.0"

@@ -18,7 +18,9 @@ from tests.explore import steps
 from tests.explore.found import REPLAYED
 from tests.explore.operator import ADVICE
 from tests.explore.operator import Operator as SimulatedOperator
-from tests.explore.simulation import Simulation, cluster, script_flags
+from tests.explore.shell import script_flags
+from tests.explore.simulation import Simulation
+from tests.explore.templates import in_use
 from tests.lab import Lab, LabError, bundle
 from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
 from tests.support.cluster import checks, database, faults, workloads
@@ -65,12 +67,12 @@ def simulated(sequences: Iterable[Sequence[str]]) -> list[tuple[str, Observation
         findings = json.loads(simulation.kfctl("doctor").stdout)
         return observation(msgspec.to_builtins(simulation.operations), api.all("nodes"), findings)
 
-    with cluster(3, RELEASES, apart=True) as first:
+    with in_use(3, RELEASES, apart=True) as first:
         for lines in sequences:
             for line in lines:
                 steps.take(first, re.sub(r"v1\.\d+\.\d+", CURRENT, line))
             SimulatedOperator(first).recover()
-    with cluster(3, RELEASES, apart=True) as second:
+    with in_use(3, RELEASES, apart=True) as second:
         script: list[tuple[str, Observation | None]] = []
         for line in first.history:
             is_wait = line.partition(" ")[0] in ("phases", "settle")

@@ -50,11 +50,6 @@ for_each_cluster = pytest.mark.parametrize("frozen", CLUSTERS, ids=str)
 for_each_format = pytest.mark.parametrize("format", FORMATS)
 
 
-@pytest.fixture(autouse=True)
-def short_polls() -> None:
-    """Keep the real intervals, because the time is simulated."""
-
-
 def kfctl(simulation: Simulation, *arguments: str) -> Any:
     result = simulation.kfctl(*arguments)
     assert result.exit_code == 0, result.output

@@ -11,7 +11,8 @@ from kubefort_coordinator.core.checks.startup import STABLE_S
 from tests.explore import steps
 from tests.explore.host import API_SERVER, BAD_CNI, BAD_POLICY, BAD_UNIT, KUBELET, KUBELET_ERROR, TOO_MUCH, Host
 from tests.explore.kubernetes import NOT_READY_S
-from tests.explore.simulation import Simulation, cluster
+from tests.explore.simulation import Simulation
+from tests.explore.templates import in_use
 
 POLICY = "/etc/kubernetes/audit.yaml"
 OLD: dict[str, Any] = {"kubelet": {}, "files": []}
@@ -30,7 +31,7 @@ def audit(content: str) -> dict[str, Any]:
 
 @pytest.fixture
 def simulation() -> Iterator[Simulation]:
-    with cluster(3) as simulated:
+    with in_use(3) as simulated:
         yield simulated
 
 
@@ -216,7 +217,7 @@ def test_old_file_repairs_a_drop_in_while_the_node_still_counts_as_ready(simulat
 
 
 def test_old_file_repairs_a_drop_in_that_has_stopped_all_etcd_members() -> None:
-    with cluster(3, apart=True) as simulation:
+    with in_use(3, apart=True) as simulation:
         apply(simulation, DROP_IN)
         simulation.settle()
         for verb in ("die", "return"):

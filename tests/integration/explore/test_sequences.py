@@ -11,7 +11,7 @@ from kubefort_coordinator.features.replication.etcd_store import EtcdStore
 from tests.explore import machine, sequence, steps
 from tests.explore.found import FOUND, UPGRADE, Case
 from tests.explore.promises import NEW_LEADER_S, Violation
-from tests.explore.simulation import cluster
+from tests.explore.templates import in_use
 
 
 def test_a_short_exploration_finds_nothing() -> None:
@@ -45,7 +45,7 @@ def test_a_missing_drain_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_leader_that_outlasts_its_lease_is_a_violation(monkeypatch: pytest.MonkeyPatch) -> None:
-    with cluster(3) as simulation, monkeypatch.context() as patches:
+    with in_use(3) as simulation, monkeypatch.context() as patches:
         patches.setattr(EtcdStore, "is_leader", property(lambda store: store.leadership is not None))
         steps.take(simulation, "isolate cp1")
         with pytest.raises(Violation) as caught:
@@ -55,7 +55,7 @@ def test_a_leader_that_outlasts_its_lease_is_a_violation(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("fault", ["die cp1", "isolate cp1,w1"])
 def test_another_coordinator_leads_and_has_the_operation(fault: str) -> None:
-    with cluster(3) as simulation:
+    with in_use(3) as simulation:
         for line in ("kfctl node reboot w2", fault, "settle"):
             assert steps.take(simulation, line), simulation.output
         assert simulation.has_leader
@@ -64,7 +64,7 @@ def test_another_coordinator_leads_and_has_the_operation(fault: str) -> None:
 
 
 def test_a_new_leader_knows_when_a_wait_began_and_a_resume_forgets_it() -> None:
-    with cluster(1) as simulation:
+    with in_use(1) as simulation:
 
         def since() -> float:
             return next(each.waiting_since for each in simulation.server.runner.states() if each.id == "drain-3")
@@ -83,7 +83,7 @@ def test_a_new_leader_knows_when_a_wait_began_and_a_resume_forgets_it() -> None:
 
 
 def test_a_rotation_does_not_repeat_a_finished_step_after_a_removal() -> None:
-    with cluster(1) as simulation:
+    with in_use(1) as simulation:
         steps.take(simulation, "kfctl certs rotate ca")
         while simulation.coordinator.records.require_host("cp1").key_step != "use":
             steps.take(simulation, "phases 1")
@@ -96,7 +96,7 @@ def test_a_rotation_does_not_repeat_a_finished_step_after_a_removal() -> None:
 
 
 def test_a_revoked_host_leads_only_if_no_other_can() -> None:
-    with cluster(3) as simulation:
+    with in_use(3) as simulation:
         for name in ("cp1", "cp2"):
             assert steps.take(simulation, f"kfctl node revoke {name}"), simulation.output
             steps.take(simulation, "settle")
@@ -110,7 +110,7 @@ def test_a_revoked_host_leads_only_if_no_other_can() -> None:
 
 
 def test_a_new_leader_that_was_cut_off_for_days_soon_has_a_snapshot() -> None:
-    with cluster(3) as simulation:
+    with in_use(3) as simulation:
         for line in ("crash-leader", "isolate cp2", "days 2", "isolate cp3", "kfctl status", "settle"):
             steps.take(simulation, line)
         assert simulation.leader.name == "cp2"
