@@ -65,6 +65,12 @@ def _docstrings(kind: type) -> Iterator[tuple[str, str]]:
                 yield name, text
 
 
+@functools.cache
+def type_of(kind: type[msgspec.Struct]) -> Type:
+    """Return msgspec's description of a document. Making it takes longer than checking a file with it."""
+    return msgspec.inspect.type_info(kind)
+
+
 def objects(kind: Type, path: str = "") -> Iterator[tuple[str, StructType]]:
     """Yield every object in `kind` with its path, such as `hosts[].taints[]`."""
     match kind:

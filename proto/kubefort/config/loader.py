@@ -330,7 +330,7 @@ def schema() -> bytes:
     addons = definitions["ClusterFile"]["properties"]["addons"]
     addons["items"] = {"anyOf": [addons["items"], {"enum": list(KNOWN)}]}
 
-    for _, kind in fields.objects(msgspec.inspect.type_info(ClusterFile)):
+    for _, kind in fields.objects(fields.type_of(ClusterFile)):
         properties = definitions[kind.cls.__name__]["properties"]
         for field in fields.declared(kind.cls):
             properties[field.key]["description"] = field.plain_description

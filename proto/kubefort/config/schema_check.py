@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
+from kubefort.config.fields import type_of
 from kubefort.config.problem import ConfigProblem
 from kubefort.config.strict_yaml import child
 from kubefort.migrations import removed_names
@@ -36,7 +37,7 @@ MAX_PROBLEMS = 100
 
 def problems(data: Any, kind: type[msgspec.Struct]) -> list[ConfigProblem]:
     """Return the first MAX_PROBLEMS schema errors of `data` as a `kind`, in document order."""
-    return list(islice(_value_problems(data, inspect.type_info(kind), path=""), MAX_PROBLEMS))
+    return list(islice(_value_problems(data, type_of(kind), path=""), MAX_PROBLEMS))
 
 
 def _type_error(data: Any, path: str, expected: str) -> ConfigProblem:

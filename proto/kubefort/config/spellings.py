@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
+from kubefort.config.fields import type_of
 from kubefort.config.strict_yaml import ParsedYaml, child
 
 _DNS_NAMES = re.compile(r"endpoint|domain|certSans\[\d+\]|hosts\[\d+\]\.name")
@@ -17,7 +18,7 @@ _LIST_TYPES = (inspect.VarTupleType, inspect.ListType)
 
 def normalize(source: ParsedYaml, kind: type[msgspec.Struct]) -> None:
     """Rewrite a parsed file in place. Data of an unexpected type is left as it is, for the schema check to report."""
-    _normalized(source.data, inspect.type_info(kind), "", source)
+    _normalized(source.data, type_of(kind), "", source)
 
 
 def _normalized(data: Any, kind: inspect.Type, path: str, source: ParsedYaml) -> Any:
