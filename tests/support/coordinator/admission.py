@@ -97,10 +97,10 @@ class Admission:
             self._wait_for_verdict(path, is_refused=False)
 
     def _wait_for_verdict(self, path: str, *, is_refused: bool) -> None:
+        # The probe must break the policy even if a test has given the object the label that the policy requires.
+        probe = {"metadata": {"annotations": {"probe": "yes"}, "labels": {"team": None}}}
         for _ in range(1200):
-            response = self._send(
-                "PATCH", f"{path}?dryRun=All", {"metadata": {"annotations": {"probe": "yes"}}}, _MERGE
-            )
+            response = self._send("PATCH", f"{path}?dryRun=All", probe, _MERGE)
             if response.is_error == is_refused:
                 return
             threading.Event().wait(0.05)  # time.sleep would only move the simulated clock

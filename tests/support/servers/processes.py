@@ -12,6 +12,9 @@ from pathlib import Path
 
 from tests.support.pdeathsig import MORTAL
 
+_candidates = iter(range(20000, 30000))  # below the ephemeral ports and the node ports
+_claims: list[socket.socket] = []
+
 
 class Process:
     """A child process whose output goes to a file. `log` is the end of that output."""
@@ -66,11 +69,19 @@ def suspend(pid: int) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return loopback ports that are currently unused."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
+    """Return loopback ports that are unused, and that neither the kernel nor another test process will choose."""
+    ports: list[int] = []
+    while len(ports) < count:
+        port = next(_candidates)
+        claim = socket.socket(socket.AF_UNIX)
+        try:
+            claim.bind(f"\0kubefort-test-port-{port}")
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError:
+            claim.close()
+        else:
+            _claims.append(claim)
+            ports.append(port)
     return ports
 
 
