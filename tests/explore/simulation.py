@@ -124,6 +124,7 @@ class Simulation:
         self._apis: dict[Raft, tuple[Api, object]] = {}
         self._watchers: list[asyncio.Event] = []
         self._is_changed, self._changes, self._active_before_snapshot = False, 0, 0.0
+        self._is_closing = False
         self._cleanup, self._kept = contextlib.ExitStack(), contextlib.ExitStack()
 
     def __enter__(self) -> Simulation:
@@ -148,7 +149,7 @@ class Simulation:
         self._cleanup.close()
 
     def _close(self) -> None:
-        self._is_changed = True
+        self._is_changed = self._is_closing = True
         for process in self.processes.values():
             process.stop()
         self.loop.run_for(0.0)
@@ -213,7 +214,7 @@ class Simulation:
                 simulation.promises.after_election(self, simulation.leader)
 
             async def stop(self) -> None:
-                if simulation.server is self:
+                if simulation.server is self and not simulation._is_closing:
                     simulation._keep_records()
                 await super().stop()
 

@@ -32,6 +32,8 @@ from tests.support.kfctl.download_site import Site
 from tests.support.kfctl.wheel import build_wheel, install_wheel
 from tests.support.paths import REPOSITORY
 
+pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("kfctl_alone")]
+
 UNPRIVILEGED_ID = 65534
 REQUIRED_ARGUMENTS = {"join": "10.0.0.1 --token t --ca-cert-hash h"}
 LONG_RUNNING = r"dashboard|events -f|--follow|--watch|shutdown(?!.*--dry-run)|address reconnect"

@@ -12,6 +12,8 @@ from tests.support.netns.hosts import VIP, VIP6, Host, Lab, sh, wait_for
 from tests.support.netns.relay import Relay
 from tests.support.netns.switch import inside
 
+pytestmark = pytest.mark.e2e
+
 KEY = {"id": 7, "secret": "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f"}
 OTHER = {"id": 8, "secret": "ff" * 32}
 ENFORCE = {"mode": "enforce", "keys": [KEY], "send_key_id": 7}

@@ -11,6 +11,8 @@ import pytest
 from tests.support.netns.hosts import VIP, VIP6, Host, Lab, wait_for
 from tests.support.paths import REPOSITORY
 
+pytestmark = pytest.mark.e2e
+
 CAPTURES = json.loads((REPOSITORY / "tests/unit/vip/vectors.json").read_text())
 # Sends one packet, IP header included, from eth0. Arguments: the destination, and the packet in hexadecimal.
 SEND = """

@@ -8,6 +8,8 @@ from tests.support.netns.hosts import Host, Lab, sh, wait_for
 from tests.support.netns.switch import inside
 from tests.support.netns.traffic import serve
 
+pytestmark = pytest.mark.e2e
+
 VIP = "10.98.0.100"
 
 

@@ -30,6 +30,8 @@ from tests.support.agent.specs import make_cluster, make_spec
 from tests.support.servers.images import TAG, push
 from tests.support.servers.registry import KeyPair, docker_registry, token_registry
 
+pytestmark = pytest.mark.e2e
+
 CASES = {path.stem: path.read_text() for path in (Path(__file__).parents[3] / "data/containerd").glob("*.toml")}
 PASSWORD = "EXAMPLE-NOT-A-SECRET"
 DROP_IN = "/etc/containerd/conf.d/nvidia.toml"
@@ -47,7 +49,7 @@ snapshotter = "native"
 """A configuration that unpacks images on any file system."""
 
 
-@pytest.fixture(params=[pytest.param("1.6", marks=pytest.mark.slow), pytest.param("1.7", marks=pytest.mark.e2e), "2.1"])
+@pytest.fixture(params=[pytest.param("1.6", marks=pytest.mark.slow), "1.7", "2.1"])
 def containerd(request: pytest.FixtureRequest, tmp_path: Path, binaries: FakeBinaries) -> RealContainerd:
     return RealContainerd(Host(tmp_path / "root"), binaries.directory, request.param)
 

@@ -28,6 +28,8 @@ from tests.support.servers.ca import CertificateAuthority
 from tests.support.servers.registry import KeyPair, Reply, Request, serving
 from tests.support.servers.tls_clients import Clients, Crowd, backend_of
 
+pytestmark = pytest.mark.e2e
+
 ONE, TWO = "127.77.0.1", "127.77.0.2"
 PORT = 18443
 USER = "nobody"  # glossary: allow

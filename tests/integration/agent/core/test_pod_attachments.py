@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.e2e
+
 PREPARE = """
 import asyncio, json, pathlib, subprocess, sys
 from kubefort.model.settings.cluster import Cluster

@@ -27,6 +27,8 @@ from tests.support.netns.pod_hosts import Network, PodHost, assert_pods_connect,
 from tests.support.netns.switch import inside
 from tests.support.pdeathsig import MORTAL
 
+pytestmark = pytest.mark.e2e
+
 THROUGH_GATEWAY = "ip route prepend 172.16.1.0/24 via 172.16.1.254"
 
 

@@ -19,6 +19,8 @@ from msgspec.structs import replace
 from tests.support.netns import pod_hosts
 from tests.support.netns.pod_hosts import Namespace, Network, assert_pods_connect, connect, exchange, has_tunnel
 
+pytestmark = pytest.mark.e2e
+
 UDP = socket.SOCK_DGRAM
 
 

@@ -29,6 +29,8 @@ from tests.support.servers import mirror
 from tests.support.servers.images import TAG, assert_archive, push, push_enforcer
 from tests.support.servers.registry import Reply, Request, Server, docker_registry, serving
 
+pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("addons")]
+
 DATA = Path(__file__).parents[3] / "data/addons"
 OLD, NEW = "v1.34.3", "v1.35.6"
 PAUSE = {OLD: f"registry.k8s.io/pause:{TAG}", NEW: "registry.k8s.io/pause:amd64"}

@@ -23,6 +23,8 @@ from tests.support.agent.specs import CP1
 from tests.support.bgp.fabric import Fabric, Machine
 from tests.support.netns.hosts import wait_for
 
+pytestmark = pytest.mark.e2e
+
 API, API6 = "192.0.2.10/32", "2001:db8::10/128"
 PASSWORD = "a#b;{c}'$%/*"
 STORED = f"stored:{'0' * 32}"

@@ -39,6 +39,8 @@ from tests.support.servers.ca import CertificateAuthority
 from tests.support.servers.processes import eventually
 from tests.support.servers.proxy import tunnelling
 
+pytestmark = pytest.mark.e2e
+
 PAGE = REPOSITORY / "docs/tasks/user-access.md"
 PROVIDER = "login.example.org"
 

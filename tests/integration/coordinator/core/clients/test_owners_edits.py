@@ -20,6 +20,8 @@ from tests.support.parity.api_server import api_server
 from tests.support.paths import REPOSITORY
 from tests.support.servers.processes import eventually
 
+pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("owners_edits")]
+
 Object = dict[str, Any]
 PATHS = {
     "DaemonSet": "/apis/apps/v1/namespaces/kube-system/daemonsets/kube-proxy",

@@ -30,6 +30,8 @@ from tests.support.coordinator.addons import Object, Site, site_of, thing
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.registry import Reply, Request, serving
 
+pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("named")]
+
 SEEN = thing("ConfigMap", "{{ .Release.Name }}", data={"values": "VALUES", "version": "{{ .Chart.Version }}"})
 
 

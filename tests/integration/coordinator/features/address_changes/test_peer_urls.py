@@ -21,6 +21,8 @@ from tests.lab import debian
 from tests.support.netns.hosts import Host, Lab, wait_for
 from tests.support.servers import binaries
 
+pytestmark = pytest.mark.e2e
+
 SET_REDIRECTS = """
 import asyncio, json, sys
 from kubefort_agent.system.network import redirect

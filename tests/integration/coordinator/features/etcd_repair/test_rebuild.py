@@ -41,6 +41,8 @@ from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.servers.binaries import etcd
 from tests.support.servers.processes import Process, eventually
 
+pytestmark = pytest.mark.e2e
+
 NAMES = ("cp1", "cp2", "cp3")
 VALUE = b"x" * 1000
 QUOTA = 16 << 20
@@ -265,7 +267,6 @@ async def test_full_database_is_defragmented_and_accepts_writes_again(hosts: Hos
     assert "EtcdSpaceFreed" in events
 
 
-@pytest.mark.e2e
 @pytest.mark.timeout(400)
 async def test_a_member_that_hangs_does_not_keep_the_others_full(hosts: Hosts) -> None:
     async with hosts.coordinator.etcd(*hosts.coordinator.hosts.control_planes()[1:]) as client:

@@ -18,6 +18,8 @@ from tests.support.parity import sample
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually, free_ports, run_process
 
+pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("services")]
+
 Object = dict[str, Any]
 LIVE = "192.0.2.10"
 DEAD = "192.0.2.1"
