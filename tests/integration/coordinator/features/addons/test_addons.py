@@ -29,6 +29,8 @@ from tests.support.coordinator.addons import DATA, Object, Site, site_of, thing
 from tests.support.parity.api_server import ApiServer, api_server
 from tests.support.servers.processes import eventually
 
+pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("helm")]
+
 HELM = {"3": "v1.34.0", "4": "v1.36.0"}
 """A Helm version → a Kubernetes version for which the lab uses it."""
 PASSWORD = "s3cr3t-value"

@@ -44,6 +44,8 @@ from tests.lab.artifacts import CURRENT
 from tests.support.coordinator.admission import Admission, case, policy
 from tests.support.parity.api_server import SECONDS_PER_REQUEST, api_server
 
+pytestmark = [pytest.mark.e2e, pytest.mark.xdist_group("refused_writes")]
+
 ENTRIES = (
     HostEntry("cp1", "control-plane"),
     HostEntry("w1", "worker", labels={"a": "b"}),
