@@ -49,17 +49,17 @@ from kubefort_agent.system import config_edits
 from kubefort_agent.system.loaded_files import LoadedFile
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.core.operations.registry import operation_types, planners
-from kubefort_coordinator.core.rules.health import BatchBaseline, WorkloadBaseline
 from kubefort_coordinator.core.state.records import documents
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
-from kubefort_coordinator.features.addons.records import AddonRecord
-from kubefort_coordinator.features.backups.backup_coverage import Receipt
-from kubefort_coordinator.features.backups.records import SnapshotRecord
-from kubefort_coordinator.features.backups.snapshots_s3 import LastUpload, LocalBackup
 from kubefort_coordinator.features.power.bmc.call import BmcRequest
 from kubefort_coordinator.features.power.outage import BootRecord
-from kubefort_coordinator.features.registry import FEATURES
-from kubefort_coordinator.features.replication.etcd_store import Change, Head
+from kubefort_coordinator.lifecycle.addons.records import AddonRecord
+from kubefort_coordinator.lifecycle.backups.backup_coverage import Receipt
+from kubefort_coordinator.lifecycle.backups.records import SnapshotRecord
+from kubefort_coordinator.lifecycle.backups.snapshots_s3 import LastUpload, LocalBackup
+from kubefort_coordinator.lifecycle.replication.etcd_store import Change, Head
+from kubefort_coordinator.lifecycle.rollout.rules.health import BatchBaseline, WorkloadBaseline
+from kubefort_coordinator.registry import FEATURES
 
 from schema_compat import Incompatibility, Schema, incompatibilities
 

@@ -38,13 +38,13 @@ from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.backups import backup, backup_file, backup_origin, snapshots
-from kubefort_coordinator.features.etcd_repair import etcd_status, space
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
 from kubefort_coordinator.features.power.lost_quorum import local_power
-from kubefort_coordinator.features.registry import with_features
-from kubefort_coordinator.features.replication.leadership import LeaderElection
-from kubefort_coordinator.features.restore import prepare as restore_cluster
+from kubefort_coordinator.lifecycle.backups import backup, backup_file, backup_origin, snapshots
+from kubefort_coordinator.lifecycle.etcd_repair import etcd_status, space
+from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
+from kubefort_coordinator.lifecycle.restore import prepare as restore_cluster
+from kubefort_coordinator.registry import with_features
 
 _AddCommand = Callable[[str, str, str], argparse.ArgumentParser]
 """Adds a command with a name, a summary and details, and returns its parser."""

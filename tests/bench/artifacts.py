@@ -99,7 +99,7 @@ def _answer(process: subprocess.Popen[bytes]) -> Any:
 
 def _add_artifacts(state: Path, size: int) -> None:
     from kubefort_coordinator.core.context import Coordinator
-    from kubefort_coordinator.features.registry import with_features
+    from kubefort_coordinator.registry import with_features
 
     from tests.explore.bundles import bundle
 

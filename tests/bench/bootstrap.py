@@ -33,7 +33,7 @@ from typing import Any
 
 from kubefort.model.hosts.connectivity import NAMESPACE
 from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER
-from kubefort_coordinator.features.health.phases import WaitForPods
+from kubefort_coordinator.lifecycle.health.phases import WaitForPods
 
 from tests.bench import phases
 from tests.lab import Host, Lab, bundle, each

@@ -27,7 +27,7 @@ from functools import partial
 from pathlib import Path
 
 from kubefort.system import paths
-from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
+from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE
 
 from tests.bench import years_sizes
 from tests.bench.years_cluster import DAY_S, AgingSimulation, simulated

@@ -26,7 +26,7 @@ from kubefort_agent.core.link.identity import LIFETIME_S, RENEW_BELOW, IdentityW
 from kubefort_agent.system.pki import renewal_share
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.desired import key_versions
-from kubefort_coordinator.features.backups.snapshot_contents import SnapshotContents
+from kubefort_coordinator.lifecycle.backups.snapshot_contents import SnapshotContents
 
 from tests.explore import rpc, templates
 from tests.explore import simulation as explorer
@@ -172,7 +172,7 @@ class AgingSimulation(explorer.Simulation):
     def _replacements(self) -> Iterator[contextlib.AbstractContextManager[Any]]:
         yield from super()._replacements()
         yield dates_follow_time()
-        yield patch("kubefort_coordinator.features.backups.snapshot_contents.read", self._snapshot_contents)
+        yield patch("kubefort_coordinator.lifecycle.backups.snapshot_contents.read", self._snapshot_contents)
         yield patch("tests.explore.promises.SNAPSHOT_S", SNAPSHOT_HOURS * HOUR_S + QUIET_STEP_S + HOUR_S)
         yield patch("tests.explore.loop.MAX_STEP_S", QUIET_STEP_S)
 

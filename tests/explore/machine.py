@@ -23,7 +23,7 @@ from typing import Any
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_state_machine_as_test
-from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.lifecycle.backups import snapshots
 
 from tests.explore import steps
 from tests.explore.host import BAD_VALUE, COMPONENTS, ETCD, Host

@@ -25,7 +25,7 @@ from kubefort_coordinator.core.feature import install
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.replication.leadership import LeaderElection
+from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
 
 if TYPE_CHECKING:
     from tests.explore.host import Host

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort_coordinator.core.daemon.server import Server
-from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.lifecycle.backups import snapshots
 
 from tests.explore.etcd import minor
 from tests.explore.host import API_SERVER, ETCD, KUBELET, SILENCE_S, Host, Process

@@ -25,7 +25,7 @@ from tests.explore.process import (
     run_coroutine_inline,
 )
 
-REPLICATION = "kubefort_coordinator.features.replication"
+REPLICATION = "kubefort_coordinator.lifecycle.replication"
 
 
 async def _verified(*_: object) -> DatabaseSummary:
@@ -46,7 +46,7 @@ OUTSIDE: dict[str, Any] = {
     f"{REPLICATION}.replica.ThreadPoolExecutor": Inline,
     f"{REPLICATION}.replica._read": _read,
     "kubefort.config.flag_probe.judge": lambda *_: flag_probe.FlagProbeResult(),
-    "kubefort_coordinator.features.backups.snapshots.check": _verified,
+    "kubefort_coordinator.lifecycle.backups.snapshots.check": _verified,
     "kubefort_coordinator.core.state.audit._to_journal": bool,  # this machine's log gets no entries
     "kubefort_coordinator.core.daemon.server.ServerCertificate.credentials": lambda *_, **__: None,
 }

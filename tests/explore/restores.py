@@ -10,7 +10,7 @@ from kubefort.model.operations.operation import ConfirmRestoreArguments, Operati
 from kubefort.pki import identity
 from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.util import encryption
-from kubefort_coordinator.features.backups import backup, backup_file
+from kubefort_coordinator.lifecycle.backups import backup, backup_file
 from kubefort_coordinator.main import restore_backup
 
 from tests.explore.cluster import SimulatedCluster

@@ -43,17 +43,17 @@ SHORTCUTS: dict[str, Any] = {
         b"", b"", b""
     ),
     "kubefort_coordinator.core.util.memory.trim": bool,
-    "kubefort_coordinator.features.replication.leadership.POLL_INTERVAL_S": 2.0,
+    "kubefort_coordinator.lifecycle.replication.leadership.POLL_INTERVAL_S": 2.0,
     "kubefort_coordinator.core.engine.controller.Controller.deadline_s": None,  # the simulated clock jumps
-    "kubefort_coordinator.core.operations.upgrade.cluster_phases.SNAPSHOT_COUNT": 1,
+    "kubefort_coordinator.lifecycle.upgrade.cluster_phases.SNAPSHOT_COUNT": 1,
 }
 FOR_LONG_RUNS: dict[str, Any] = {
     # Days pass sooner without these bounds, and if these controllers run less often.
     "kubefort.model.bounds.bounded": lambda value, *_: value,
-    "kubefort_coordinator.features.address_changes.controller.HostAddresses.delay_s": 240.0,
-    "kubefort_coordinator.features.address_changes.controller.HostAddresses.interval_s": 240.0,
-    "kubefort_coordinator.features.health.applications.READ_S": 86400.0,
-    "kubefort_coordinator.features.health.applications.MIN_PAUSE_S": 60.0,
+    "kubefort_coordinator.lifecycle.address_changes.controller.HostAddresses.delay_s": 240.0,
+    "kubefort_coordinator.lifecycle.address_changes.controller.HostAddresses.interval_s": 240.0,
+    "kubefort_coordinator.lifecycle.health.applications.READ_S": 86400.0,
+    "kubefort_coordinator.lifecycle.health.applications.MIN_PAUSE_S": 60.0,
     "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.delay_s": 240.0,
     "kubefort_coordinator.features.host_failure.cluster_dns.ClusterDns.interval_s": 240.0,
 }

@@ -36,7 +36,7 @@ from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.pki import tokens
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
 from kubefort_coordinator.core.util import budget, sampled_log
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.registry import FEATURES
 
 from tests.explore import rest, rpc
 from tests.explore.etcd import Data, Member, Raft
@@ -166,7 +166,7 @@ class Simulation:
             "grpc.secure_channel": self._blocking_channel,
             "kubefort.pki.identity.fetch_ca": self._fetch_ca,
             f"{REPLICATION}.leadership.Server": self._server_class(),
-            "kubefort_coordinator.features.backups.snapshots.SNAPSHOTS": _OnEachHost(self, paths.SNAPSHOTS),
+            "kubefort_coordinator.lifecycle.backups.snapshots.SNAPSHOTS": _OnEachHost(self, paths.SNAPSHOTS),
             "kubefort_coordinator.core.daemon.server.GrpcPort": partial(rpc.Port, self.tap),
         }
         for name, value in (clocks(self.loop) | OUTSIDE | connections | self.shortcuts).items():

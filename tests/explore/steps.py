@@ -25,7 +25,7 @@ import json
 import shlex
 
 import grpc.aio
-from kubefort_coordinator.features.backups import snapshots
+from kubefort_coordinator.lifecycle.backups import snapshots
 
 from tests.explore.etcd import minor
 from tests.explore.host import ETCD, Host

@@ -17,8 +17,8 @@ from kubefort.pki import identity
 from kubefort.system import files, paths
 from kubefort.system.paths import FLEET_PORT
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
+from kubefort_coordinator.registry import FEATURES
 
 from tests.explore import simulation as explorer
 from tests.explore.bundles import bundle

@@ -17,16 +17,19 @@ from kubefort.model.network.service_addresses import (
     ServiceLoadBalancer,
 )
 from kubefort.model.operations.operation import DrainSettings, GateSettings
-from kubefort_coordinator.core.clients.kubernetes import client, drain, http, large, out_of_service, workloads
-from kubefort_coordinator.core.rules import drain as rules
-from kubefort_coordinator.core.rules import forecast, health
-from kubefort_coordinator.core.rules.view import View, parse_budget, parse_node, parse_owner, parse_pod
-from kubefort_coordinator.features.addons.readiness import pod_fault
-from kubefort_coordinator.features.health.network_policies import resembles_enforcer
+from kubefort_coordinator.core.clients.kubernetes import client, http, large
 from kubefort_coordinator.features.host_failure.endpoints import removable
-from kubefort_coordinator.features.nodes import admission
 from kubefort_coordinator.features.service_addresses.allocation import allocate
 from kubefort_coordinator.features.service_addresses.client import endpoints_of, service_of
+from kubefort_coordinator.lifecycle.addons.readiness import pod_fault
+from kubefort_coordinator.lifecycle.health.network_policies import resembles_enforcer
+from kubefort_coordinator.lifecycle.nodes import admission
+from kubefort_coordinator.lifecycle.rollout.rules import drain as rules
+from kubefort_coordinator.lifecycle.rollout.rules import forecast, health
+from kubefort_coordinator.lifecycle.rollout.rules.view import View, parse_budget, parse_node, parse_owner, parse_pod
+from kubefort_coordinator.lifecycle.workloads import controllers as workloads
+from kubefort_coordinator.lifecycle.workloads import eviction as drain
+from kubefort_coordinator.lifecycle.workloads import out_of_service
 
 from tests.fuzz.inputs import INTEGERS, TEXTS, Inputs
 

@@ -15,7 +15,7 @@ from kubefort.model.hosts.status import Check, Event, Facts, NodeStatus
 from kubefort.model.network.vip import VipStatus
 from kubefort.model.reports.health import HostHealth
 from kubefort.v1 import control_pb2, fleet_pb2
-from kubefort_coordinator.features.backups.backup_coverage import Receipt
+from kubefort_coordinator.lifecycle.backups.backup_coverage import Receipt
 from msgspec import inspect
 
 from tests.fuzz import parsers

@@ -14,7 +14,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.releases.bundle import MANIFEST, read_manifest
 from kubefort_agent.vip import auth, codec
 from kubefort_coordinator.core.util import encryption
-from kubefort_coordinator.features.backups import backup, backup_file
+from kubefort_coordinator.lifecycle.backups import backup, backup_file
 from msgspec import inspect
 
 from tests.explore.bundles import bundle

@@ -285,7 +285,7 @@ async def run(seed: str, count: int, directory: Path) -> Result:
 
     with (
         _recording_exceptions(result),
-        mock.patch("kubefort_coordinator.core.checks.health_gates.run", run_gate),
+        mock.patch("kubefort_coordinator.lifecycle.rollout.health_gates.run", run_gate),
         mock.patch.object(TokenBucket, "delay", return_value=0.0),  # see UNTHROTTLED
     ):
         async with contextlib.AsyncExitStack() as stack:

@@ -15,14 +15,14 @@ from kubefort.errors import Unavailable
 from kubefort.model.hosts.spec import Node
 from kubefort.model.settings.cluster import Taint
 from kubefort.system.process import run
-from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE, ApiError
-from kubefort_coordinator.core.clients.kubernetes.install import install
-from kubefort_coordinator.core.clients.kubernetes.node_labels import node_patch
-from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 from kubefort_coordinator.features.host_failure.endpoints import removable_on
 from kubefort_coordinator.features.host_failure.node_leases import renew
-from kubefort_coordinator.features.nodes import admission
+from kubefort_coordinator.lifecycle.hosts.node_labels import node_patch
+from kubefort_coordinator.lifecycle.nodes import admission
+from kubefort_coordinator.lifecycle.objects.install import install
+from kubefort_coordinator.lifecycle.objects.manifests import addon_objects, cluster_objects
+from kubefort_coordinator.lifecycle.workloads import eviction as drain
 
 from tests.lab.artifacts import CURRENT, OLDEST, fetch_binaries
 from tests.support.parity import sample

@@ -32,10 +32,10 @@ from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Phase
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.certificates import old_keys, rotate
-from kubefort_coordinator.features.certificates import rotate_workloads as readers
-from kubefort_coordinator.features.certificates.rotate import CompleteRotation, RecordKeyStep
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.lifecycle.certificates import old_keys, rotate
+from kubefort_coordinator.lifecycle.certificates import rotate_workloads as readers
+from kubefort_coordinator.lifecycle.certificates.rotate import CompleteRotation, RecordKeyStep
+from kubefort_coordinator.registry import with_features
 
 from tests.lab.artifacts import CURRENT, fetch_binaries
 from tests.support.parity import sample

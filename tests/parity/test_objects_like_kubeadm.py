@@ -11,8 +11,8 @@ from kubefort.kubeadm.certificates import CA_FILES
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.operations.operation import AdoptArguments
 from kubefort.model.versions import NO_BALANCERS, ROLE_KEY, parse
-from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects, cluster_objects
 from kubefort_coordinator.features.adopt.addons import require_kept
+from kubefort_coordinator.lifecycle.objects.manifests import addon_objects, cluster_objects
 
 from tests.support.parity.compare import differences, pruned, without
 from tests.support.parity.known_differences import expected

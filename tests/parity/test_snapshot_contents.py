@@ -5,8 +5,8 @@ from typing import Any
 
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.features.backups import snapshot_contents
-from kubefort_coordinator.features.backups.snapshot_files import save
+from kubefort_coordinator.lifecycle.backups import snapshot_contents
+from kubefort_coordinator.lifecycle.backups.snapshot_files import save
 
 from tests.lab.artifacts import CURRENT
 from tests.support.parity.api_server import api_server

@@ -4,9 +4,9 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from kubefort_coordinator.core.clients.kubernetes import metrics
-from kubefort_coordinator.features.addons import readiness as addons
-from kubefort_coordinator.features.health import nodes
+from kubefort_coordinator.lifecycle.addons import readiness as addons
+from kubefort_coordinator.lifecycle.health import nodes
+from kubefort_coordinator.lifecycle.rollout import api_metrics as metrics
 
 from tests.lab.artifacts import CURRENT, OLDEST
 from tests.support.parity.api_server import ApiServer, api_server

@@ -1,6 +1,6 @@
 """What can be told about a backup without its secret: that it is one, and of which cluster.
 
-kubefort_coordinator.features.backups.backup_file describes the format.
+kubefort_coordinator.lifecycle.backups.backup_file describes the format.
 """
 
 import re

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from kubefort_coordinator.features.backups.retention import SCHEDULED, series_of
+from kubefort_coordinator.lifecycle.backups.retention import SCHEDULED, series_of
 
 from tests.explore import steps
 from tests.explore.found import REPLAYED

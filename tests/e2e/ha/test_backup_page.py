@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from kubefort.model.settings.cluster import S3
 from kubefort_coordinator.core.util import encryption
-from kubefort_coordinator.features.backups import backup_file
+from kubefort_coordinator.lifecycle.backups import backup_file
 
 from tests.lab import Host, Lab, bundle, each
 from tests.lab.artifacts import CURRENT

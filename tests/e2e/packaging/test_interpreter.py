@@ -40,8 +40,8 @@ import asyncio, http.server, pathlib, ssl, threading
 from kfctl.bundle import download
 from kubefort.errors import KubefortError
 from kubefort.model.settings.cluster import S3
-from kubefort_coordinator.features.backups import s3_keys
-from kubefort_coordinator.features.backups.s3 import Bucket
+from kubefort_coordinator.lifecycle.backups import s3_keys
+from kubefort_coordinator.lifecycle.backups.s3 import Bucket
 
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):

@@ -146,7 +146,7 @@ def test_the_gate_command_is_asked_about_every_host_that_is_drained(site: Site) 
         asked.extend(hosts)
         return ""
 
-    with patch("kubefort_coordinator.core.checks.health_gates.command_blocker", approve):
+    with patch("kubefort_coordinator.lifecycle.rollout.health_gates.command_blocker", approve):
         site.simulation.command("node", "reboot", "w001", "w002", "--gate-command", "true")
         site.until(lambda: any(each["spec"].get("unschedulable") for each in site.cluster.all("nodes")))
     assert [key_of(each)[1] for each in site.cluster.all("nodes") if each["spec"].get("unschedulable")] == asked[-1:]

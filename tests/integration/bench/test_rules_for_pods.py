@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 import msgspec
 import pytest
 from kubefort.model.settings.cluster import RebootSchedule
-from kubefort_coordinator.core.clients.kubernetes import drain as api_drain
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.reboot import schedule
+from kubefort_coordinator.lifecycle.rollout import cordon
+from kubefort_coordinator.lifecycle.workloads import eviction as api_drain
 
 from tests.bench import busy
 from tests.bench.busy_api import Key, key_of

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 from kubefort_agent.agent import Agent
-from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 
 from tests.support.coordinator.agent import NOTHING, Checks, install, no_checks, started
 from tests.support.coordinator.loopback import Loopback

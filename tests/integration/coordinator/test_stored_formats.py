@@ -26,13 +26,13 @@ from kubefort_agent.core.reconcile.spec_file import SpecFile
 from kubefort_agent.system import Host as AgentHost
 from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator import main
-from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.addons.records import ADDON_TABLE
-from kubefort_coordinator.features.backups import backup_coverage, backup_file
-from kubefort_coordinator.features.restore import prepare
+from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE
+from kubefort_coordinator.lifecycle.backups import backup_coverage, backup_file
+from kubefort_coordinator.lifecycle.restore import prepare
+from kubefort_coordinator.lifecycle.workloads.owners import PodOwner
 
 from tests.explore.simulation import Simulation
 from tests.support.formats import DIRECTORY, FORMATS, FrozenCluster, clock_of, revived

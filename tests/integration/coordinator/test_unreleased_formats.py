@@ -26,11 +26,11 @@ from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.operations.registry import operation_types
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.addons.records import ADDON_TABLE
-from kubefort_coordinator.features.backups import backup_coverage, backup_file, snapshots
-from kubefort_coordinator.features.registry import FEATURES
-from kubefort_coordinator.features.replication.etcd_store import EtcdStore
+from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE
+from kubefort_coordinator.lifecycle.backups import backup_coverage, backup_file, snapshots
+from kubefort_coordinator.lifecycle.replication.etcd_store import EtcdStore
 from kubefort_coordinator.main import restore_backup
+from kubefort_coordinator.registry import FEATURES
 
 from tests.support import formats
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from kubefort.model.operations.operation import OperationState
-from kubefort_coordinator.core.checks.startup import STABLE_S
+from kubefort_coordinator.lifecycle.rollout.startup import STABLE_S
 
 from tests.explore import steps
 from tests.explore.host import API_SERVER, BAD_CNI, BAD_POLICY, BAD_UNIT, KUBELET, KUBELET_ERROR, TOO_MUCH, Host

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 from kubefort.diagnosis import hosts
-from kubefort_coordinator.core.phases import drain
-from kubefort_coordinator.features.backups import schedule, snapshots
-from kubefort_coordinator.features.replication.etcd_store import EtcdStore
+from kubefort_coordinator.lifecycle.backups import schedule, snapshots
+from kubefort_coordinator.lifecycle.replication.etcd_store import EtcdStore
+from kubefort_coordinator.lifecycle.rollout import drain
 
 from tests.explore import machine, sequence, steps
 from tests.explore.found import FOUND, UPGRADE, Case

@@ -9,7 +9,7 @@ from kubefort.errors import Refused
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.system import backup_archive
 from kubefort.v1 import control_pb2 as wire
-from kubefort_coordinator.features.backups import backup, backup_coverage, backup_file, remote_backup, snapshots
+from kubefort_coordinator.lifecycle.backups import backup, backup_coverage, backup_file, remote_backup, snapshots
 
 from tests.explore.restores import KEY, PUBLIC
 from tests.support.servers import s3

@@ -10,9 +10,9 @@ from kfctl.local.enrolment import EnrolledHost
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import Loss
-from kubefort_coordinator.features.backups.records import require_snapshot
-from kubefort_coordinator.features.restore import etcd as etcd_restore
-from kubefort_coordinator.features.restore.feature import Restore
+from kubefort_coordinator.lifecycle.backups.records import require_snapshot
+from kubefort_coordinator.lifecycle.restore import etcd as etcd_restore
+from kubefort_coordinator.lifecycle.restore.feature import Restore
 from msgspec.structs import replace
 
 from tests.explore.bundles import bundle

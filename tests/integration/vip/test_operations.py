@@ -23,7 +23,7 @@ from kubefort_agent.vip import client
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.netns.hosts import VIP, Host, Lab, wait_for

@@ -16,7 +16,7 @@ lazy from kubefort_agent.core.reconcile.ledger import Ledger
 lazy from kubefort_agent.desired import DESIRED
 lazy from kubefort_agent.main import main as agent_main
 lazy from kubefort_coordinator.core.context import Coordinator
-lazy from kubefort_coordinator.features.self_upgrade import operation
+lazy from kubefort_coordinator.lifecycle.self_upgrade import operation
 lazy from kubefort_coordinator.main import main as coordinator_main
 
 CRASH_MARK = paths.RUN / "crashed-before-confirming"

@@ -20,8 +20,8 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord
-from kubefort_coordinator.features.addons import drift
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.lifecycle.addons import drift
+from kubefort_coordinator.registry import with_features
 
 from tests.lab.artifacts import CURRENT
 from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS

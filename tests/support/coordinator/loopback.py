@@ -32,8 +32,8 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.feature import Feature, install
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
-from kubefort_coordinator.features.registry import FEATURES
 from kubefort_coordinator.main import setup
+from kubefort_coordinator.registry import FEATURES
 
 from tests.support.coordinator.control_plane import ControlPlane
 from tests.support.offline import only_this_machine

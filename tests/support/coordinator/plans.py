@@ -8,7 +8,7 @@ from typing import Any
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.operations.operation import ApplyArguments, GateSettings, OperationState
 from kubefort_coordinator.core.engine.planner import Steps
-from kubefort_coordinator.features.apply import planner
+from kubefort_coordinator.lifecycle.apply import planner
 
 from tests.explore.cluster import SimulatedCluster
 from tests.explore.host import Host

@@ -12,7 +12,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
 

@@ -9,7 +9,7 @@ from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 from msgspec.structs import replace
 
 POOL = ServiceLoadBalancer(("192.0.2.200-192.0.2.203",))

@@ -22,10 +22,10 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import with_run_modes
 from kubefort_coordinator.core.engine.planner import Steps
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.features.addons import content
-from kubefort_coordinator.features.addons.records import ADDON_TABLE
-from kubefort_coordinator.features.apply import planner
-from kubefort_coordinator.features.reconfigure import effects, load_balancer
+from kubefort_coordinator.lifecycle.addons import content
+from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE
+from kubefort_coordinator.lifecycle.apply import planner
+from kubefort_coordinator.lifecycle.reconfigure import effects, load_balancer
 
 SECRET = "hunter2"
 KEY = """-----BEGIN PUBLIC KEY-----

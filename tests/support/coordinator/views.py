@@ -1,4 +1,4 @@
-"""Build the views of core.rules. Nodes have names of one letter, so that "aab" places three pods."""
+"""Build the views of rollout.rules. Nodes have names of one letter, so that "aab" places three pods."""
 
 import itertools
 from collections.abc import Iterable, Mapping
@@ -6,8 +6,15 @@ from dataclasses import replace
 from typing import Any
 
 from kubefort.model.document import Object
-from kubefort_coordinator.core.clients.kubernetes.owners import PodOwner
-from kubefort_coordinator.core.rules.view import DisruptionBudget, NodeView, OwnerState, PodView, View, parse_pod
+from kubefort_coordinator.lifecycle.rollout.rules.view import (
+    DisruptionBudget,
+    NodeView,
+    OwnerState,
+    PodView,
+    View,
+    parse_pod,
+)
+from kubefort_coordinator.lifecycle.workloads.owners import PodOwner
 
 NAMESPACE = "shop"
 BEFORE = "2026-01-01T00:00:00Z"

@@ -10,7 +10,7 @@ from kubefort.pki import identity
 from kubefort.pki.identity import Identity
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.features.backups import etcd_data
+from kubefort_coordinator.lifecycle.backups import etcd_data
 
 from tests.explore.bundles import bundle
 from tests.explore.objects import deployment

@@ -42,8 +42,8 @@ async def coordinator(directory: Path) -> None:
     import kubefort_coordinator.main  # noqa: F401 - loads what the real process loads, and configures gRPC
     from kubefort_coordinator.core.context import Coordinator
     from kubefort_coordinator.core.state.store import Store
-    from kubefort_coordinator.features.registry import with_features
-    from kubefort_coordinator.features.replication.leadership import LeaderElection
+    from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
+    from kubefort_coordinator.registry import with_features
 
     from tests.support.fleet.cluster import FleetControlPlane
 

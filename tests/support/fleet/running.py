@@ -24,9 +24,9 @@ from kubefort.model.settings.cluster import StoreKind
 from kubefort.pki import identity
 from kubefort.system import paths
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.registry import with_features
-from kubefort_coordinator.features.replication.replica import move
+from kubefort_coordinator.lifecycle.replication.replica import move
 from kubefort_coordinator.main import setup
+from kubefort_coordinator.registry import with_features
 
 from tests.support.fleet.cluster import HOST_SUBNET, populate
 from tests.support.pdeathsig import MORTAL

@@ -4,7 +4,7 @@ import secrets
 from dataclasses import dataclass
 
 from kubefort.model.versions import parse, rules
-from kubefort_coordinator.core.clients.kubernetes.objects.coredns import corefile
+from kubefort_coordinator.lifecycle.objects.manifests.coredns import corefile
 
 from tests.lab import Host, bundle, each
 from tests.support.kubeadm import keepalived

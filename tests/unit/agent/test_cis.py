@@ -32,8 +32,8 @@ from kubefort_agent.core.runmodes import RUN_MODES
 from kubefort_agent.desired import resources
 from kubefort_agent.system import Host
 from kubefort_agent.system.facts import HostFacts
-from kubefort_coordinator.core.clients.kubernetes.objects.configuration import cluster_configuration
-from kubefort_coordinator.features.reconfigure.effects import restarted_by
+from kubefort_coordinator.lifecycle.objects.manifests.configuration import cluster_configuration
+from kubefort_coordinator.lifecycle.reconfigure.effects import restarted_by
 
 from tests.support import cis
 from tests.support.agent.certificates import CA, Signer

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from kubefort.pki import identity
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.main import main, setup
+from kubefort_coordinator.registry import with_features
 
 
 def test_second_setup_keeps_the_ca_and_updates_the_address(tmp_path: Path) -> None:

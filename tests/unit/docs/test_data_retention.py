@@ -5,7 +5,7 @@ import re
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records import specs
 from kubefort_coordinator.core.state.store.migrations import VERSION_KEY
-from kubefort_coordinator.features.replication.etcd_store import HEAD
+from kubefort_coordinator.lifecycle.replication.etcd_store import HEAD
 
 from tests.support.paths import REPOSITORY
 

@@ -20,7 +20,7 @@ NOT_DOCUMENTS = {
     "kfctl.bundle.registry",  # defined by the OCI specifications
     "kubefort.model.settings.named_addons",  # derived from the settings, and never stored
     "kubefort.system.signatures",  # defined by Sigstore
-    "kubefort_coordinator.features.addons.releases",  # defined by Helm
+    "kubefort_coordinator.lifecycle.addons.releases",  # defined by Helm
     "kubefort_coordinator.core.api.auditing",  # reads one field of any operation's arguments
     # never leave the memory of kubefort-vip
     *(f"kubefort_agent.vip.{name}" for name in ("auth", "codec", "group", "health", "machine", "netlink", "report")),

@@ -21,7 +21,7 @@ from kubefort.model.hosts.status import Check, Condition, Pending
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.reports.health import Finding
-from kubefort_coordinator.features.health.hosts import failed_checks
+from kubefort_coordinator.lifecycle.health.hosts import failed_checks
 from msgspec.structs import replace
 
 from tests.support.kfctl.fixes import findings

@@ -18,7 +18,7 @@ from kubefort_agent.core.link import coordinator_client
 from kubefort_agent.core.resources import binary
 from kubefort_coordinator.core.artifacts.uploads import Uploads
 from kubefort_coordinator.core.util import encryption
-from kubefort_coordinator.features.backups import backup_file, snapshot_files
+from kubefort_coordinator.lifecycle.backups import backup_file, snapshot_files
 
 CHUNK = 300_000
 

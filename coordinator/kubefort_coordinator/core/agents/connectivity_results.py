@@ -1,4 +1,4 @@
-"""What the connectivity checks have found on each node. Kept in memory only; see features.health.connectivity."""
+"""What the connectivity checks have found on each node. Kept in memory only; see lifecycle.health.connectivity."""
 
 import asyncio
 from collections.abc import Collection, Set

@@ -33,7 +33,7 @@ class AgentSession:
         disconnected_at: When the agent last disconnected, in monotonic seconds.
         found_dead_at: When other hosts last agreed that the host is dead, in monotonic seconds.
         last_seen: When the agent last connected or reported, in seconds since 1970. See also `heard`.
-        latest_time: The latest time that the host's clock has shown in a report; see features.certificates.clock.
+        latest_time: The latest time that the host's clock has shown in a report; see lifecycle.certificates.clock.
         set_back_to: The time that the host's clock showed after it was last set back.
         source: The IP address from which the agent last connected.
         is_current: Whether `status` arrived after the agent last connected.

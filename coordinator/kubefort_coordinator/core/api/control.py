@@ -25,12 +25,12 @@ from kubefort.system.retry import within
 from kubefort.v1 import control_pb2 as wire
 from kubefort.v1.control_pb2_grpc import ControlServiceServicer
 
-from kubefort_coordinator.core import feature, hooks
+from kubefort_coordinator.core import clocks, feature, hooks
+from kubefort_coordinator.core import coordinators as replication
 from kubefort_coordinator.core.api import bundle_admission, operator_binding
 from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.api.requests import decode_request
-from kubefort_coordinator.core.checks import clocks, replication
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import node_zones, planner
 from kubefort_coordinator.core.engine.operation import with_live_warnings

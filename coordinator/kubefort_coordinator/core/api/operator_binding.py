@@ -14,8 +14,8 @@ from kubefort.model.document import Object
 from kubefort.model.text import format_names, printable
 from kubefort.system.retry import within
 
+from kubefort_coordinator.core.clients.kubernetes import shapes
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, WebhookFailed
-from kubefort_coordinator.core.clients.kubernetes.objects import shapes
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.pki import operators

@@ -34,8 +34,8 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.api.permissions import role_for_operation
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
 from kubefort_coordinator.core.util import background
+from kubefort_coordinator.lifecycle.join.hosts import Preflight, WaitForHosts
 
 ADMINS_ONLY = "(only an admin can see the details)"
 _PRIVATE_WAIT = "a condition that only an admin can see"

@@ -26,8 +26,8 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.operations.registry import operation_types
-from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.core.util import memory
+from kubefort_coordinator.lifecycle.rollout import cordon
 
 LOG = log.get("server")
 

@@ -6,8 +6,10 @@ from typing import Any
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType
 from kubefort_coordinator.core.engine.planner import Planner
 from kubefort_coordinator.core.feature import Feature
-from kubefort_coordinator.core.operations import bootstrap, join, reset
-from kubefort_coordinator.core.operations.upgrade import cluster
+from kubefort_coordinator.lifecycle.bootstrap import operation as bootstrap
+from kubefort_coordinator.lifecycle.join import operation as join
+from kubefort_coordinator.lifecycle.reset import operation as reset
+from kubefort_coordinator.lifecycle.upgrade import operation as cluster
 
 CORE_OPERATIONS: tuple[OperationType[Any], ...] = (
     bootstrap.OPERATION_TYPE,

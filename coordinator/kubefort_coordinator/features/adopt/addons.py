@@ -10,9 +10,9 @@ from kubefort.model.document import Object
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.operations.operation import AdoptArguments
 
-from kubefort_coordinator.core.clients.kubernetes.install import with_owners_fields
-from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects
-from kubefort_coordinator.features.addons.own_objects import differences
+from kubefort_coordinator.lifecycle.addons.own_objects import differences
+from kubefort_coordinator.lifecycle.objects.install import with_owners_fields
+from kubefort_coordinator.lifecycle.objects.manifests import addon_objects
 
 _NOT_COMPARED = ("metadata", "image", "clusterIP")
 """Labels and annotations merge, images have their own check, and the address stays."""

@@ -21,9 +21,6 @@ from kubefort.model.text import format_names
 from kubefort.system.paths import PKI
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.checks import health_gates, preflight
-from kubefort_coordinator.core.checks.etcd_members import peer_url
-from kubefort_coordinator.core.checks.host_health import stability_blocker
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import reaches
 from kubefort_coordinator.core.engine import concurrency
@@ -36,13 +33,17 @@ from kubefort_coordinator.core.engine.operation import (
     checked_by_phases,
 )
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.core.operations import bootstrap
-from kubefort_coordinator.core.phases.hosts import Preflight, WaitForHosts
-from kubefort_coordinator.core.phases.nodes import CompleteBootstrap
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.features.adopt import addons
-from kubefort_coordinator.features.backups.phases import SaveSnapshot
+from kubefort_coordinator.lifecycle.backups.phases import SaveSnapshot
+from kubefort_coordinator.lifecycle.bootstrap import operation as bootstrap
+from kubefort_coordinator.lifecycle.hosts import preflight
+from kubefort_coordinator.lifecycle.hosts.etcd_members import peer_url
+from kubefort_coordinator.lifecycle.hosts.host_health import stability_blocker
+from kubefort_coordinator.lifecycle.join.hosts import Preflight, WaitForHosts
+from kubefort_coordinator.lifecycle.join.nodes import CompleteBootstrap
+from kubefort_coordinator.lifecycle.rollout import health_gates
 
 POLL_INTERVAL_S = 0.5
 RETRY_INTERVAL_S = 2.0

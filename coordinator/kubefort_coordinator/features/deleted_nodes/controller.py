@@ -12,16 +12,16 @@ from kubefort.model.document import Object
 from kubefort.system import log
 from kubefort.system.retry import within
 
-from kubefort_coordinator.core.clients.kubernetes.node_labels import is_role_taint, merge_taints, node_patch
 from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.health.cluster import Background
-from kubefort_coordinator.features.health.nodes import pressures
 from kubefort_coordinator.features.power.guards import FENCE, POWER
+from kubefort_coordinator.lifecycle.health.cluster import Background
+from kubefort_coordinator.lifecycle.health.nodes import pressures
+from kubefort_coordinator.lifecycle.hosts.node_labels import is_role_taint, merge_taints, node_patch
 
 LOG = log.get("nodes")
 POLL_S = 10.0

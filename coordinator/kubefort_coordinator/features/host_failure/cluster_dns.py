@@ -11,17 +11,17 @@ from typing import NamedTuple
 
 from kubefort.model.document import Object
 
-from kubefort_coordinator.core.clients.kubernetes import scheduling
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.clients.kubernetes.objects.coredns import BUDGET, disruption_budget, missing_placement
-from kubefort_coordinator.core.clients.kubernetes.objects.shapes import SYSTEM
-from kubefort_coordinator.core.clients.kubernetes.owners import is_live
-from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready, rollout_status
+from kubefort_coordinator.core.clients.kubernetes.shapes import SYSTEM
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.features.host_failure import dns_placement
 from kubefort_coordinator.features.host_failure.dns_placement import REPLICAS, DnsCandidateNode
+from kubefort_coordinator.lifecycle.objects.manifests.coredns import BUDGET, disruption_budget, missing_placement
+from kubefort_coordinator.lifecycle.workloads import scheduling
+from kubefort_coordinator.lifecycle.workloads.controllers import pod_ready, rollout_status
+from kubefort_coordinator.lifecycle.workloads.owners import is_live
 
 NAME = "coredns"
 PLACED = "kubefort.io/placement"

@@ -19,14 +19,15 @@ from kubefort.model.text import format_names
 from kubefort.system import log
 from kubefort.system.reachability import is_reachable
 
-from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.host_failure import api_servers, endpoint_slices, endpoints, witnesses
+from kubefort_coordinator.features.host_failure import api_servers, endpoint_slices, endpoints
 from kubefort_coordinator.features.host_failure.endpoint_slices import ManagerLease
+from kubefort_coordinator.lifecycle.hosts import witnesses
+from kubefort_coordinator.lifecycle.workloads import eviction as drain
 
 LOG = log.get("dead-hosts")
 

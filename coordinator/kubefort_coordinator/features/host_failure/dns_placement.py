@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from kubefort.kubeadm.names import ZONE
 from kubefort.model.document import Object
 
-from kubefort_coordinator.core.clients.kubernetes import scheduling
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
+from kubefort_coordinator.lifecycle.workloads import scheduling
 
 REPLICAS = "kubefort.io/replicas"
 """The annotation with the last count that Kubefort has set. Any other count is the owner's."""

@@ -12,11 +12,11 @@ from kubefort.errors import Unavailable
 from kubefort.model.document import Object
 from kubefort.system import log
 
-from kubefort_coordinator.core.clients.kubernetes import drain
 from kubefort_coordinator.core.clients.kubernetes.client import FIELD_MANAGER, ApiError, KubernetesClient
 from kubefort_coordinator.core.clients.kubernetes.paths import KNOWN, SERVICE_NAME, object_path
-from kubefort_coordinator.core.clients.kubernetes.workloads import pod_ready
 from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.lifecycle.workloads import eviction as drain
+from kubefort_coordinator.lifecycle.workloads.controllers import pod_ready
 
 LOG = log.get("dead-hosts")
 

@@ -34,12 +34,12 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.engine import controller, journal
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord
-from kubefort_coordinator.features.health.cluster import Background
-from kubefort_coordinator.features.health.connectivity import reporting as connectivity
 from kubefort_coordinator.features.metrics import catalog, hosts
 from kubefort_coordinator.features.metrics.catalog import Metric, MetricSample
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
+from kubefort_coordinator.lifecycle.health.cluster import Background
+from kubefort_coordinator.lifecycle.health.connectivity import reporting as connectivity
 
 BATCH = 100
 """Hosts that are rendered before the event loop runs other work."""

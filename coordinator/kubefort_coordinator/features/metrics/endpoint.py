@@ -29,7 +29,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.port import listen_on
 from kubefort_coordinator.core.util.sampled_log import SampledLog
 from kubefort_coordinator.features.metrics.trust import Trust
-from kubefort_coordinator.features.replication.leadership import LeaderElection
+from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
 lazy from kubefort_coordinator.features.metrics import collect
 
 LOG = log.get("metrics")

@@ -19,8 +19,8 @@ from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.replication import replica_status
-from kubefort_coordinator.features.replication.leadership import LeaderElection
+from kubefort_coordinator.lifecycle.replication import replica_status
+from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
 
 RECHECK_S = 1.0
 """A follower looks for a new fleet CA at most this often, because anyone who connects can make it look."""

@@ -11,11 +11,9 @@ from kubefort.model.operations.reboot import RebootArguments
 from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import PowerReading
 
-from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
-from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.power.decision import (
     INCOMPLETE_EVIDENCE,
@@ -26,6 +24,7 @@ from kubefort_coordinator.features.power.decision import (
 )
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
+from kubefort_coordinator.lifecycle.hosts import etcd_members, witnesses
 
 LAPSE_S = 86400.0
 """A host that fails later than this after an unattended power-on gets another one."""

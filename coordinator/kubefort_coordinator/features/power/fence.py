@@ -15,16 +15,16 @@ from kubefort.model.document import Object
 from kubefort.model.operations.power_record import Fence, FenceArguments
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview, Resumption
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
 from kubefort_coordinator.core.util.fan_out import fan_out
-from kubefort_coordinator.features.nodes import drain
 from kubefort_coordinator.features.power import guards, operation
 from kubefort_coordinator.features.power.operation import POLL_INTERVAL_S, ConfirmOff, PowerOff, PowerOn, PowerPhase
 from kubefort_coordinator.features.power.switch import last_reading
+from kubefort_coordinator.lifecycle.nodes import drain
+from kubefort_coordinator.lifecycle.workloads import out_of_service
 
 CONFIRMATION_VALID_S = 900.0
 """For how long an operator's --confirm-off counts."""

@@ -11,16 +11,15 @@ from kubefort.kubeadm.addresses import host_port
 from kubefort.model.settings.power import PowerReading
 from kubefort.system import reachability
 
-from kubefort_coordinator.core.checks import etcd_members
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.etcd.quorum import MemberHealth, quorum, without_quorum
-from kubefort_coordinator.core.clients.kubernetes import out_of_service, volumes
-from kubefort_coordinator.core.clients.kubernetes.drain import full_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.concurrency import Needs, Time
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
-from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power import switch
+from kubefort_coordinator.lifecycle.hosts import etcd_members, witnesses
+from kubefort_coordinator.lifecycle.workloads import out_of_service, volumes
+from kubefort_coordinator.lifecycle.workloads.eviction import full_name
 
 POWER = "node-power"
 FENCE = "node-fence"

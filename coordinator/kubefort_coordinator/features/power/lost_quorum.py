@@ -28,10 +28,10 @@ from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
-from kubefort_coordinator.features.backups import backup_file
 from kubefort_coordinator.features.power import guards, outage, switch
 from kubefort_coordinator.features.power.bmc.call import PowerError
 from kubefort_coordinator.features.power.evidence import switched_off
+from kubefort_coordinator.lifecycle.backups import backup_file
 
 LOG = log.get("election")
 INTERVAL_S = 20.0
@@ -42,7 +42,7 @@ NO_OUTAGE = "no-outage"
 
 
 class ReplicaAccess(Protocol):
-    """What this module needs of features.replication.replica.Replica."""
+    """What this module needs of lifecycle.replication.replica.Replica."""
 
     @property
     def store(self) -> SqliteStore: ...

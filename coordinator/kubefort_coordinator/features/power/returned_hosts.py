@@ -7,13 +7,13 @@ from kubefort.model.operations.power_record import Fence
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, readiness
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power.guards import has_reported, operation_on
+from kubefort_coordinator.lifecycle.workloads import out_of_service
 
 KUBELET_TIMEOUT_S = 5.0
 UNVERIFIED_S = 120.0

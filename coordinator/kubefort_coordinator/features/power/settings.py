@@ -16,8 +16,8 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import Admission, OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
-from kubefort_coordinator.core.operations import stored_files
 from kubefort_coordinator.features.power import switch
+from kubefort_coordinator.lifecycle.hosts import stored_files
 
 MAX_NAMES_IN_TITLE = 20
 

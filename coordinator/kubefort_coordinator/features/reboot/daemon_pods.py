@@ -19,10 +19,10 @@ from kubefort.model.document import Object
 from kubefort.system import log
 
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient, WebhookFailed
-from kubefort_coordinator.core.clients.kubernetes.owners import owner_of
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
+from kubefort_coordinator.lifecycle.workloads.owners import owner_of
 
 LOG = log.get("reboot")
 

@@ -23,8 +23,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 
-from kubefort_coordinator.core import feature, hooks, rollout
-from kubefort_coordinator.core.checks import etcd_members, host_health
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.engine import concurrency
@@ -37,12 +36,15 @@ from kubefort_coordinator.core.engine.operation import (
     Resumption,
 )
 from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
-from kubefort_coordinator.core.phases import cordon, detach, drain, writes
-from kubefort_coordinator.core.phases.cordon import return_to_service
-from kubefort_coordinator.core.phases.evict import require_evictable
-from kubefort_coordinator.core.rules.drain import refusals_without_drain
-from kubefort_coordinator.core.rules.reader import read_pods_on
 from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
+from kubefort_coordinator.lifecycle import rollout
+from kubefort_coordinator.lifecycle.hosts import etcd_members, host_health
+from kubefort_coordinator.lifecycle.objects import writes
+from kubefort_coordinator.lifecycle.rollout import cordon, detach, drain
+from kubefort_coordinator.lifecycle.rollout.cordon import return_to_service
+from kubefort_coordinator.lifecycle.rollout.evict import require_evictable
+from kubefort_coordinator.lifecycle.rollout.rules.drain import refusals_without_drain
+from kubefort_coordinator.lifecycle.rollout.rules.reader import read_pods_on
 
 UPDATE_TIMEOUT_S = 2 * 3600.0
 POWER_CYCLE_S = 120.0

@@ -11,12 +11,14 @@ from kubefort.model.operations.reboot import RebootArguments, gate_settings, sus
 from kubefort.model.settings import windows
 from kubefort.model.settings.cluster import CONTROL_PLANE, RebootSchedule
 
-from kubefort_coordinator.core.checks import clocks, health_gates, host_health
+from kubefort_coordinator.core import clocks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import node_zones
-from kubefort_coordinator.core.rollout.order import rollout_order
-from kubefort_coordinator.core.rules.zones import Zones
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
+from kubefort_coordinator.lifecycle.hosts import host_health
+from kubefort_coordinator.lifecycle.rollout import health_gates
+from kubefort_coordinator.lifecycle.rollout.order import rollout_order
+from kubefort_coordinator.lifecycle.rollout.rules.zones import Zones
 
 
 async def due(coordinator: Coordinator) -> RebootArguments | None:

@@ -11,12 +11,12 @@ from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import ServiceAddressOverview
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.checks.host_health import OFFLINE_AFTER_S
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress, problem
+from kubefort_coordinator.lifecycle.hosts.host_health import OFFLINE_AFTER_S
 
 SETTLE_S = 10.0
 """Seconds in which the hosts have applied a change of candidates and reported the result."""

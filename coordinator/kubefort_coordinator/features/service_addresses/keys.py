@@ -2,11 +2,11 @@
 
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.service_addresses.holders import involved, reported
+from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 
 
 def mark_exposed(coordinator: Coordinator) -> None:

@@ -15,15 +15,16 @@ from kubefort.model.settings.removed_flags import in_version
 from kubefort.model.text import format_names
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.checks import preflight
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.core.phases import kube_proxy, objects, writes
-from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.features.service_addresses.decision import require_no_host_address
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
+from kubefort_coordinator.lifecycle.hosts import preflight
+from kubefort_coordinator.lifecycle.objects import kube_proxy, writes
+from kubefort_coordinator.lifecycle.objects import phases as objects
+from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents
 
 
 @dataclass(frozen=True)

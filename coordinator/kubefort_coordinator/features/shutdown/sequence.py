@@ -24,7 +24,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
-from kubefort_coordinator.features.backups import retention, snapshots
+from kubefort_coordinator.lifecycle.backups import retention, snapshots
 
 LOG = log.get("shutdown")
 

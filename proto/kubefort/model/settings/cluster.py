@@ -354,7 +354,7 @@ class Setting(NamedTuple):
 
     Attributes:
         change: How `kfctl apply` changes it. "at-once" only records the value. "rollout" gives it to the hosts in
-            turn. "operation" needs code of its own in kubefort_coordinator.features.apply.
+            turn. "operation" needs code of its own in kubefort_coordinator.lifecycle.apply.
         restarts: The components that a rollout restarts on each host.
         hint: Why the setting never changes, or what to do instead. `{}` stands for the new value.
         on_hosts: Whether hosts get the value in their spec. If not, only the coordinator acts on it.

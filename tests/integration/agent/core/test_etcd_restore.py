@@ -20,7 +20,7 @@ from kubefort_agent.system import Host
 from kubefort_agent.system.host import CoordinatorSource
 from kubefort_agent.system.runtimes import bolt
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
-from kubefort_coordinator.features.backups.snapshot_files import save
+from kubefort_coordinator.lifecycle.backups.snapshot_files import save
 
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members

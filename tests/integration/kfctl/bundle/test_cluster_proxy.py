@@ -12,8 +12,8 @@ from kubefort.model.settings import http_proxy
 from kubefort.model.settings.cluster import S3, Cluster, Proxy
 from kubefort.model.settings.host_files import secret_name
 from kubefort.system import files, paths
-from kubefort_coordinator.features.backups import s3_keys
-from kubefort_coordinator.features.backups.s3 import Bucket
+from kubefort_coordinator.lifecycle.backups import s3_keys
+from kubefort_coordinator.lifecycle.backups.s3 import Bucket
 
 from tests.support.servers import s3
 from tests.support.servers.proxy import tunnelling

@@ -7,8 +7,8 @@ import pytest
 from kfctl.bundle import download
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.settings.cluster import S3
-from kubefort_coordinator.features.backups import s3_keys
-from kubefort_coordinator.features.backups.s3 import Bucket
+from kubefort_coordinator.lifecycle.backups import s3_keys
+from kubefort_coordinator.lifecycle.backups.s3 import Bucket
 
 from tests.support.servers.registry import KeyPair, Reply, Request, Server, redirect, serving
 

@@ -10,7 +10,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import CONTROLLERS
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.operations.registry import operation_types
-from kubefort_coordinator.features.registry import FEATURES, with_features
+from kubefort_coordinator.registry import FEATURES, with_features
 
 from tests.support.paths import REPOSITORY
 

@@ -40,7 +40,7 @@ from kubefort.model.settings.keys import Key, KeyStep
 from kubefort.model.settings.power import Bmc
 from kubefort.model.settings.removed_flags import in_version
 
-from kubefort_coordinator.core.rules.drain import DrainStart
+from kubefort_coordinator.lifecycle.rollout.rules.drain import DrainStart
 
 
 class CoordinatorSettings(Document, frozen=True):
@@ -127,7 +127,7 @@ class NodeUpgradeState(Document, frozen=True):
 
 
 class Attempt(Document, frozen=True):
-    """A change to a host that has yet to prove healthy; see kubefort_coordinator.core.phases.change.
+    """A change to a host that has yet to prove healthy; see kubefort_coordinator.lifecycle.rollout.change.
 
     Attributes:
         previous: The changed fields of the host's record, with their earlier values. Empty if those did not work.
@@ -251,19 +251,19 @@ class ClusterRecord(Document, frozen=True):
         renew_before: The rollout renews certificates issued before this time, in seconds since 1970.
         revision: The etcd revision at which the marker `data_id` was last written, or etcd was last restored.
         revision_time: When the marker was last written, in seconds since 1970; 0 if any data is accepted.
-        data_problem: How etcd's data differs from that, or "". See kubefort_coordinator.features.backups.etcd_data.
+        data_problem: How etcd's data differs from that, or "". See kubefort_coordinator.lifecycle.backups.etcd_data.
         newer_snapshot: The name of a snapshot that this cluster saved from later data than it has now, or "".
         data_accepted: An operator has chosen etcd's data, and the snapshots in S3 were not compared with it since.
-        health_baseline: What the gates of planned maintenance compare with; see kubefort_coordinator.core.rollout.gate.
+        health_baseline: What the gates of planned maintenance compare with; see lifecycle.rollout.gate.
         overrides: The version overrides for joining hosts; see kubefort_coordinator.core.desired.version_overrides.
         unconfirmed: The state is from a backup, and no operator has confirmed it yet. Nothing runs unattended.
         operators_unconfirmed: Until root confirms who has access, operators only read, and hosts get no secrets.
         endpoint_sans: The `cert_sans` that have been an endpoint or a virtual IP. No omission removes them.
         reverted_term: The term in which `kfctl restore` returned the whole cluster to a backup, or 0.
-        core_objects: The objects that the cluster is known to have had; see features.addons.own_objects.
+        core_objects: The objects that the cluster is known to have had; see lifecycle.addons.own_objects.
         removed_endpoint: The address of the last host that was removed while it was the API endpoint, or "".
         removed_gates: The feature gates that hosts omit; see kubefort.model.settings.removed_flags.Gates.
-        refused_writes: The objects that a repair could not update; see core.phases.writes.
+        refused_writes: The objects that a repair could not update; see lifecycle.objects.writes.
         defaults_version: That of the cluster's creation; see kubefort.model.settings.defaults.
         id: Tells this cluster's backups from those of an earlier one of the same coordinator; "" if 0.1.0 created it.
     """
@@ -373,7 +373,7 @@ class HostRecord(Document, frozen=True):
         restored_generation: The spec generation when the coordinator was restored. A host beyond it may have diverged.
         synced_term: The newest term in which the host has followed this coordinator. It cannot diverge again in it.
         leaving: Whether a forced reset of the host is running. The host then gets no secrets or certificates.
-        previous_addresses: See Node, and kubefort_coordinator.features.address_changes.host_addresses.
+        previous_addresses: See Node, and kubefort_coordinator.lifecycle.address_changes.host_addresses.
         awaits_peer_url: The host has taken the address of another etcd member, and etcd does not list it there yet.
         left_behind: The cluster moved to another network without the host. No route leads to it until it connects.
         pool: The host's node pool, with the settings that this host has received. Nothing else is evidence of its pool.

@@ -20,7 +20,7 @@ from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_agent.core import runmodes
 from kubefort_agent.system.log_lines import Lines
-from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 
 from tests.explore.simulation import ADDRESS
 from tests.support.coordinator.loopback import LONG, Loopback

@@ -15,7 +15,7 @@ from kubefort_coordinator.core.agents import pacing, sessions
 from kubefort_coordinator.core.api import fleet as service
 from kubefort_coordinator.core.api.transport.limits import Limits
 from kubefort_coordinator.core.api.transport.listener import FairListener
-from kubefort_coordinator.features.restore import etcd as restore
+from kubefort_coordinator.lifecycle.restore import etcd as restore
 
 from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.fleet import cluster

@@ -13,8 +13,8 @@ from kubefort.system.retry import within
 from kubefort_agent.agent import Agent
 from kubefort_agent.core.link import identity as agent_identity
 from kubefort_agent.core.link.identity import RENEW_BELOW, lifetime_remaining
-from kubefort_coordinator.core.checks.host_health import not_converged
-from kubefort_coordinator.core.operations.reset_phases import DeleteHost
+from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
+from kubefort_coordinator.lifecycle.reset.phases import DeleteHost
 
 from tests.support.coordinator.agent import NOTHING, install, no_checks
 from tests.support.coordinator.loopback import LONG, Loopback

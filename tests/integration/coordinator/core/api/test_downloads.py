@@ -14,7 +14,7 @@ from kubefort.v1.fleet_pb2 import FetchArtifactRequest
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_agent.core.link.coordinator_client import CoordinatorClient
 from kubefort_coordinator.core.artifacts import downloads
-from kubefort_coordinator.core.phases.hosts import PrepareHosts
+from kubefort_coordinator.lifecycle.join.hosts import PrepareHosts
 
 from tests.explore.bundles import bundle
 from tests.explore.callers import token

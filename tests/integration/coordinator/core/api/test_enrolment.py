@@ -15,7 +15,7 @@ from kubefort.system.paths import ENROLMENT_PORT
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort.v1.fleet_pb2_grpc import EnrolmentServiceStub
-from kubefort_coordinator.core.checks.host_health import not_converged
+from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 
 from tests.explore.callers import enrol, enrolment_request, machine, token
 from tests.explore.simulation import ADDRESS

@@ -18,9 +18,10 @@ from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_coordinator.core.api import own_operation
 from kubefort_coordinator.core.api.permissions import role_for_request
-from kubefort_coordinator.core.operations import join, reset
 from kubefort_coordinator.core.state.records.documents import OperationRecord
-from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
+from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE, SnapshotRecord
+from kubefort_coordinator.lifecycle.join import operation as join
+from kubefort_coordinator.lifecycle.reset import operation as reset
 
 from tests.explore import rest
 from tests.explore.callers import Stream, enrol, events, machine, token

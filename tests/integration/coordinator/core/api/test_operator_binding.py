@@ -12,8 +12,8 @@ from kubefort.pki.identity import Identity
 from kubefort.system.supervisor import Supervisor
 from kubefort.v1 import control_pb2 as wire
 from kubefort_coordinator.core.api import operator_binding
+from kubefort_coordinator.core.clients.kubernetes import shapes
 from kubefort_coordinator.core.clients.kubernetes.client import ApiError, KubernetesClient
-from kubefort_coordinator.core.clients.kubernetes.objects import shapes
 from kubefort_coordinator.core.pki import operators, users
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
 

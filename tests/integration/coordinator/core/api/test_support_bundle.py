@@ -23,8 +23,8 @@ from kubefort.model.settings.power import Bmc
 from kubefort.pki.identity import Identity
 from kubefort.system import files
 from kubefort_agent.features.logs import support as collector
-from kubefort_coordinator.core.checks.host_health import not_converged
 from kubefort_coordinator.core.state.records.documents import OperationRecord
+from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 
 from tests.support import planted
 from tests.support.coordinator.loopback import Loopback

@@ -11,7 +11,7 @@ import pytest
 from kubefort.pki import identity
 from kubefort.v1 import control_pb2
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 
 from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.fleet import cluster

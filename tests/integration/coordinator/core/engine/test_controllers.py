@@ -10,7 +10,7 @@ from kubefort.system.supervisor import REPORT_AFTER, Supervisor
 from kubefort_coordinator.core.daemon.server import CONTROLLERS
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.features.host_failure import dead_hosts
-from kubefort_coordinator.features.registry import FEATURES
+from kubefort_coordinator.registry import FEATURES
 
 ALL = (*CONTROLLERS, *(kind for each in FEATURES for kind in each.controllers))
 

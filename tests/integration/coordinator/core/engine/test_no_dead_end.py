@@ -20,12 +20,12 @@ from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import HostKubelet
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.engine import planner
-from kubefort_coordinator.core.phases import cordon
-from kubefort_coordinator.features.apply.planner import PLANNER
-from kubefort_coordinator.features.backups.phases import CopySnapshots
-from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
-from kubefort_coordinator.features.nodes import left_cordoned
-from kubefort_coordinator.features.restore import prepare
+from kubefort_coordinator.lifecycle.apply.planner import PLANNER
+from kubefort_coordinator.lifecycle.backups.phases import CopySnapshots
+from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE
+from kubefort_coordinator.lifecycle.nodes import left_cordoned
+from kubefort_coordinator.lifecycle.restore import prepare
+from kubefort_coordinator.lifecycle.rollout import cordon
 from msgspec.structs import replace
 
 from tests.explore.rollouts import (

@@ -3,7 +3,7 @@
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.power import Bmc
 from kubefort.v1 import fleet_pb2
-from kubefort_coordinator.features.host_failure import witnesses
+from kubefort_coordinator.lifecycle.hosts import witnesses
 
 from tests.explore.orders import no_answer
 

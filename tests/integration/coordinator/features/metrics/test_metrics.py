@@ -36,8 +36,8 @@ from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.features.metrics import endpoint
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
-from kubefort_coordinator.features.replication.leadership import LeaderElection
-from kubefort_coordinator.features.replication.replica import move
+from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
+from kubefort_coordinator.lifecycle.replication.replica import move
 
 from tests.support.coordinator.loopback import LONG, Loopback
 from tests.support.coordinator.records import CLUSTER, node

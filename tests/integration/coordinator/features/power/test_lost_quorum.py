@@ -19,9 +19,9 @@ from kubefort.system import files, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.power import lost_quorum, outage
-from kubefort_coordinator.features.registry import with_features
-from kubefort_coordinator.features.replication.leadership import LeaderElection
-from kubefort_coordinator.features.replication.replica import Replica, move
+from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
+from kubefort_coordinator.lifecycle.replication.replica import Replica, move
+from kubefort_coordinator.registry import with_features
 
 from tests.lab.bmc import Emulator
 from tests.support.bmc import running_bmc

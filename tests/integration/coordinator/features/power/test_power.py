@@ -7,15 +7,15 @@ from kubefort.model.operations.operation import LabelArguments, NodeChange
 from kubefort.model.operations.power_record import Fence, FenceArguments, PowerArguments, PowerRecord
 from kubefort.model.settings.cluster import Taint
 from kubefort.model.settings.power import PowerReading
-from kubefort_coordinator.core.checks import host_health
-from kubefort_coordinator.core.clients.kubernetes import out_of_service
-from kubefort_coordinator.core.clients.kubernetes.node_labels import label_change_patch
 from kubefort_coordinator.core.engine.phase import Pause
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.power import fence as fence_phases
 from kubefort_coordinator.features.power import operation as power_phases
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.lost_quorum import local_power
+from kubefort_coordinator.lifecycle.hosts import host_health
+from kubefort_coordinator.lifecycle.hosts.node_labels import label_change_patch
+from kubefort_coordinator.lifecycle.workloads import out_of_service
 from msgspec.structs import replace
 
 from tests.explore import rest, rpc

@@ -10,10 +10,10 @@ from kubefort.model.operations.operation import ResetArguments
 from kubefort.model.settings.cluster import HostEntry
 from kubefort.model.settings.host_files import secret_name
 from kubefort.model.settings.power import Bmc, Fencing
-from kubefort_coordinator.core.operations import reset
-from kubefort_coordinator.features.apply import view
 from kubefort_coordinator.features.power import switch as power
 from kubefort_coordinator.features.power.bmc.call import PowerError
+from kubefort_coordinator.lifecycle.apply import view
+from kubefort_coordinator.lifecycle.reset import operation as reset
 
 from tests.explore import restores, subprocesses
 from tests.explore.bmcs import Bmcs

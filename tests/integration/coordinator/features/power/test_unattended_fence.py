@@ -9,15 +9,15 @@ from kubefort.model.hosts.status import Facts
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.settings.power import Bmc, Fencing
 from kubefort.system import reachability
-from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.clients.kubernetes.client import MERGE
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.host_failure import witnesses
 from kubefort_coordinator.features.power.controller import MissingHosts
 from kubefort_coordinator.features.power.memory import PowerMemory
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.lifecycle.hosts import witnesses
+from kubefort_coordinator.lifecycle.workloads import out_of_service
+from kubefort_coordinator.registry import with_features
 
 from tests.lab.artifacts import CURRENT
 from tests.support.bmc import UUID, running_bmc

@@ -8,8 +8,8 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Pending
 from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.operations.reboot import RebootArguments
-from kubefort_coordinator.core.phases import cordon
 from kubefort_coordinator.features.reboot.schedule import due
+from kubefort_coordinator.lifecycle.rollout import cordon
 from msgspec.structs import replace
 
 from tests.explore import rest

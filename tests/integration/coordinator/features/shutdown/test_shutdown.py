@@ -12,9 +12,9 @@ from kubefort.model.hosts.cluster_shutdown import STEPS, TIERS
 from kubefort.model.hosts.status import ShutdownStatus
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import RestartArguments
-from kubefort_coordinator.features.backups import retention, snapshots
-from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE
 from kubefort_coordinator.features.shutdown import sequence as shutdown
+from kubefort_coordinator.lifecycle.backups import retention, snapshots
+from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE
 from msgspec.structs import replace
 
 from tests.support.paths import REPOSITORY

@@ -3,7 +3,7 @@
 import re
 
 from kubefort_agent.features.preflight.registry import checkers
-from kubefort_coordinator.core.checks.preflight import COMPARISONS
+from kubefort_coordinator.lifecycle.hosts.preflight import COMPARISONS
 
 from tests.support.paths import REPOSITORY
 

@@ -22,7 +22,7 @@ from kubefort_coordinator.core.state.records.documents import (
     OperationRecord,
     TokenRecord,
 )
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 
 from tests.support.coordinator.kinds import OPERATION_TYPES, PLANNERS
 

@@ -17,7 +17,7 @@ from kubefort.system import files
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 
 
 def bundle(directory: Path, content: bytes = b"kubelet", file: str = "bin/kubelet", version: str = "v1.36.2") -> Path:

@@ -19,8 +19,6 @@ from kubefort.system import files, paths, untrusted_files
 from kubefort_coordinator.core.api import bundle_admission
 from kubefort_coordinator.core.artifacts.bundles import Bundles
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.operations import bootstrap
-from kubefort_coordinator.core.operations.upgrade import cluster as upgrade
 from kubefort_coordinator.core.state.records.documents import (
     ClusterRecord,
     CoordinatorSettings,
@@ -28,11 +26,13 @@ from kubefort_coordinator.core.state.records.documents import (
     NodeUpgradeState,
     UpgradeRecord,
 )
-from kubefort_coordinator.features.component_upgrade import operation as component
-from kubefort_coordinator.features.registry import with_features
-from kubefort_coordinator.features.self_upgrade import operation as self_upgrade
-from kubefort_coordinator.features.self_upgrade.operation import AddPackages
-from kubefort_coordinator.features.self_upgrade.packages import stored_packages
+from kubefort_coordinator.lifecycle.bootstrap import operation as bootstrap
+from kubefort_coordinator.lifecycle.component_upgrade import operation as component
+from kubefort_coordinator.lifecycle.self_upgrade import operation as self_upgrade
+from kubefort_coordinator.lifecycle.self_upgrade.operation import AddPackages
+from kubefort_coordinator.lifecycle.self_upgrade.packages import stored_packages
+from kubefort_coordinator.lifecycle.upgrade import operation as upgrade
+from kubefort_coordinator.registry import with_features
 from msgspec.structs import replace
 
 from tests.explore.bundles import bundle

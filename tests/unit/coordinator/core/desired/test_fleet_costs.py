@@ -18,11 +18,11 @@ from kubefort_coordinator.core.api.generations import ObservedGenerations
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import publisher, route_feed
 from kubefort_coordinator.core.desired.render import render
-from kubefort_coordinator.core.operations.upgrade.smoke_test_phases import TryArtifacts
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.lifecycle.upgrade.smoke_test_phases import TryArtifacts
+from kubefort_coordinator.registry import with_features
 
 from tests.explore.bundles import bundle
 

@@ -48,7 +48,7 @@ from kubefort_coordinator.core.state.records.documents import (
     ServiceKeys,
     UpgradeRecord,
 )
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 
 ARTIFACTS = (
     *(Artifact("binary", name, "0", 1) for name in ("kubelet", "kubectl", "kubeadm", "crictl", "etcdctl")),

@@ -16,8 +16,8 @@ from kubefort.model.settings.cluster import RebootSchedule
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.phase import Outcome, Wait
 from kubefort_coordinator.core.engine.planner import Planner, Steps
-from kubefort_coordinator.features.apply import planner as apply
-from kubefort_coordinator.features.component_upgrade import multi_minor
+from kubefort_coordinator.lifecycle.apply import planner as apply
+from kubefort_coordinator.lifecycle.component_upgrade import multi_minor
 
 from tests.support.coordinator.runner import Arguments, Bench
 

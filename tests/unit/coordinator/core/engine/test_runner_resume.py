@@ -12,7 +12,7 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Wait
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.registry import with_features
 
 from tests.support.coordinator.runner import Arguments, Bench
 

@@ -21,11 +21,11 @@ from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord, OperatorRecord
 from kubefort_coordinator.core.state.store.migrations import VERSION_KEY, WRITER_KEY
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.addons.records import ADDON_TABLE, AddonRecord
-from kubefort_coordinator.features.backups import backup, backup_file
-from kubefort_coordinator.features.registry import with_features
-from kubefort_coordinator.features.self_upgrade import leftovers
+from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE, AddonRecord
+from kubefort_coordinator.lifecycle.backups import backup, backup_file
+from kubefort_coordinator.lifecycle.self_upgrade import leftovers
 from kubefort_coordinator.main import run, setup
+from kubefort_coordinator.registry import with_features
 
 from tests.support.coordinator import newer_build
 

@@ -11,11 +11,11 @@ from kubefort.model.settings.cluster import Cluster
 from kubefort.redaction import sources
 from kubefort.v1.control_pb2 import StartOperationRequest
 from kubefort_coordinator.core.api.auditing import describe_request
-from kubefort_coordinator.core.clients.kubernetes.install import with_owners_fields
-from kubefort_coordinator.core.clients.kubernetes.objects import addon_objects
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.features.adopt.addons import require_kept
 from kubefort_coordinator.features.adopt.operation import OPERATION_TYPE
+from kubefort_coordinator.lifecycle.objects.install import with_owners_fields
+from kubefort_coordinator.lifecycle.objects.manifests import addon_objects
 from msgspec.structs import replace
 
 from tests.support.parity.sample import artifacts

@@ -11,8 +11,8 @@ from kubefort_coordinator.features.host_failure import api_servers, endpoints
 from kubefort_coordinator.features.host_failure.dead_hosts import blocker, is_agreed
 from kubefort_coordinator.features.host_failure.endpoint_slices import ManagerLease, is_manager_working
 from kubefort_coordinator.features.host_failure.endpoints import removable
-from kubefort_coordinator.features.host_failure.witnesses import Statement
-from kubefort_coordinator.features.host_failure.witnesses import Testimony as Found
+from kubefort_coordinator.lifecycle.hosts.witnesses import Statement
+from kubefort_coordinator.lifecycle.hosts.witnesses import Testimony as Found
 
 
 def pod(*volumes: str, ready: str = "True") -> dict[str, Any]:

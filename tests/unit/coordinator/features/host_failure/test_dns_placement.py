@@ -3,10 +3,10 @@
 from typing import Any
 
 import pytest
-from kubefort_coordinator.core.clients.kubernetes.objects.coredns import missing_placement
-from kubefort_coordinator.features.health import single_points
 from kubefort_coordinator.features.host_failure import dns_placement
 from kubefort_coordinator.features.host_failure.dns_placement import DnsCandidateNode
+from kubefort_coordinator.lifecycle.health import single_points
+from kubefort_coordinator.lifecycle.objects.manifests.coredns import missing_placement
 
 SPREAD = missing_placement({})
 ROLE = {"key": "node-role.kubernetes.io/control-plane", "effect": "NoSchedule"}

@@ -16,10 +16,10 @@ from kubefort.model.settings.cluster import VirtualIP
 from kubefort.system import files
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import OperationRecord, ServicesRecord
-from kubefort_coordinator.features.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.features.metrics import collect, hosts
-from kubefort_coordinator.features.registry import with_features
+from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.main import setup
+from kubefort_coordinator.registry import with_features
 from msgspec.structs import replace
 
 from tests.support.fleet import cluster

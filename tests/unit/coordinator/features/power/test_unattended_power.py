@@ -10,10 +10,10 @@ from kubefort.model.operations.reboot import RebootArguments
 from kubefort.model.settings.cluster import RebootSchedule
 from kubefort.model.settings.power import Fencing
 from kubefort.v1.fleet_pb2 import ReportProbeRequest
-from kubefort_coordinator.core.clients.kubernetes import out_of_service
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.power import announcements, evidence
 from kubefort_coordinator.features.power.memory import PowerMemory
+from kubefort_coordinator.lifecycle.workloads import out_of_service
 from msgspec.structs import replace
 
 from tests.explore import rest

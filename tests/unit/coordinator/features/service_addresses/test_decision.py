@@ -23,11 +23,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import key_names
 from kubefort_coordinator.core.engine.phase import DONE
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.phases.evict import Eviction
-from kubefort_coordinator.core.phases.objects import ApplyCoreComponents
 from kubefort_coordinator.core.state.records.documents import Cordon
-from kubefort_coordinator.features.apply import planner
-from kubefort_coordinator.features.registry import with_features
 from kubefort_coordinator.features.service_addresses import holders, keys, pool
 from kubefort_coordinator.features.service_addresses.client import (
     Endpoints,
@@ -37,7 +33,11 @@ from kubefort_coordinator.features.service_addresses.client import (
 )
 from kubefort_coordinator.features.service_addresses.decision import decide
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
-from kubefort_coordinator.features.virtual_ip import rotate_key
+from kubefort_coordinator.lifecycle.apply import planner
+from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents
+from kubefort_coordinator.lifecycle.rollout.evict import Eviction
+from kubefort_coordinator.lifecycle.virtual_ip import rotate_key
+from kubefort_coordinator.registry import with_features
 from msgspec.structs import replace
 
 from tests.support.coordinator.kinds import OPERATION_TYPES
@@ -92,7 +92,7 @@ def test_turning_off_withdraws_addresses_without_the_api(coordinator: Coordinato
 
 async def test_drain_waits_for_the_new_holder_and_for_connections(coordinator: Coordinator) -> None:
     coordinator.publisher.update_host("w1", cordon=Cordon())
-    with mock.patch("kubefort_coordinator.core.phases.cordon.hold", return_value=None):
+    with mock.patch("kubefort_coordinator.lifecycle.rollout.cordon.hold", return_value=None):
         assert await Eviction(coordinator, "w1", DrainSettings()).step()  # it returns before it reads any pod
     run_pass(coordinator)
     (entry,) = coordinator.publisher.spec("w1").service_addresses

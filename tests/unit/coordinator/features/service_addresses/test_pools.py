@@ -17,13 +17,13 @@ from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTA
 from kubefort.model.operations.operation import ApplyArguments, ServicePoolArguments
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import Cordon
-from kubefort_coordinator.features.apply import planner
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses import pool as service_pool
 from kubefort_coordinator.features.service_addresses.allocation import allocate
 from kubefort_coordinator.features.service_addresses.client import Endpoints, LoadBalancerService, NodeState, service_of
 from kubefort_coordinator.features.service_addresses.decision import decide
 from kubefort_coordinator.features.service_addresses.placement import Demand, EligibleNode, spread
+from kubefort_coordinator.lifecycle.apply import planner
 
 from tests.support.coordinator.services import NODES, candidates, report, set_pool, with_pool
 

@@ -1,8 +1,9 @@
 """No object makes a whole list unreadable."""
 
 import pytest
-from kubefort_coordinator.core.clients.kubernetes import large, workloads
+from kubefort_coordinator.core.clients.kubernetes import large
 from kubefort_coordinator.core.clients.kubernetes.statuses import parse
+from kubefort_coordinator.lifecycle.workloads import controllers as workloads
 
 
 def test_deep_parts_are_dropped_and_the_rest_is_kept() -> None:

@@ -7,9 +7,11 @@ from urllib.parse import parse_qsl
 import pytest
 from kubefort.errors import TimedOut
 from kubefort.model.operations.operation import DrainSettings
-from kubefort_coordinator.core.clients.kubernetes import client, drain, http, large, workloads
-from kubefort_coordinator.core.rules.drain import refusals_of
-from kubefort_coordinator.core.rules.view import parse_pod
+from kubefort_coordinator.core.clients.kubernetes import client, http, large
+from kubefort_coordinator.lifecycle.rollout.rules.drain import refusals_of
+from kubefort_coordinator.lifecycle.rollout.rules.view import parse_pod
+from kubefort_coordinator.lifecycle.workloads import controllers as workloads
+from kubefort_coordinator.lifecycle.workloads import eviction as drain
 
 BULK = "x" * 100_000
 

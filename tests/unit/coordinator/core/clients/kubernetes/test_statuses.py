@@ -4,7 +4,7 @@ import json
 
 import pytest
 from kubefort_coordinator.core.clients.kubernetes.statuses import with_printable_status
-from kubefort_coordinator.features.addons import readiness as addons
+from kubefort_coordinator.lifecycle.addons import readiness as addons
 
 
 @pytest.mark.parametrize("text", ["a\nb", "\x1b[2J", "\x7f", "\u202e"])

@@ -1,0 +1,1 @@
+"""Add hosts to a cluster. A bootstrap uses the same phases."""

@@ -1,0 +1,1 @@
+"""Kubefort's own Kubernetes objects, such as CoreDNS and kube-proxy: their manifests and their installation."""

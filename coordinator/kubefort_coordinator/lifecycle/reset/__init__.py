@@ -1,0 +1,1 @@
+"""Remove a host from a cluster."""
