@@ -48,7 +48,7 @@ from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
 from kubefort_agent.system.loaded_files import LoadedFile
 from kubefort_agent.vip.sequence_store import _Saved
-from kubefort_coordinator.core.operations.registry import operation_types, planners
+from kubefort_coordinator.core.feature import operation_types, planners
 from kubefort_coordinator.core.state.records import documents
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.power.bmc.call import BmcRequest

@@ -44,7 +44,7 @@ from kubefort_coordinator.lifecycle.backups import backup, backup_file, backup_o
 from kubefort_coordinator.lifecycle.etcd_repair import etcd_status, space
 from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
 from kubefort_coordinator.lifecycle.restore import prepare as restore_cluster
-from kubefort_coordinator.registry import with_features
+from kubefort_coordinator.registry import FEATURES, with_features
 
 _AddCommand = Callable[[str, str, str], argparse.ArgumentParser]
 """Adds a command with a name, a summary and details, and returns its parser."""
@@ -299,7 +299,7 @@ async def run(
     def create_coordinator(store: Store | None) -> Coordinator:
         return with_features(Coordinator(state_dir, store, enrolment_port=enrolment_port, fleet_port=fleet_port))
 
-    election = LeaderElection(state_dir, listen, create_coordinator)
+    election = LeaderElection(state_dir, listen, create_coordinator, features=FEATURES)
     serving = asyncio.create_task(election.run())
     background = [asyncio.create_task(watchdog(election.summary))]
     if metrics_port is not None:

@@ -86,7 +86,9 @@ class CoordinatorProcess(HostProcess):
             return coordinator
 
         while has_state(self):
-            self.election = LeaderElection(directory, "", make, self.path(paths.COORDINATORS), self.path(paths.RUN))
+            self.election = LeaderElection(
+                directory, "", make, self.path(paths.COORDINATORS), self.path(paths.RUN), self.simulation.features
+            )
             with contextlib.suppress(KubefortError):
                 await self.election.run()
             await asyncio.sleep(RESTART_S)

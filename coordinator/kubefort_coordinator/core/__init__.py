@@ -1,4 +1,4 @@
-"""The core: enrolment, PKI, desired state, the engine, the rollout, bootstrap, join, upgrade and reset.
+"""The core: records, the journal and its runner, the publication of specs, identities, and the API.
 
-It imports no feature, and reaches features only through core.feature.
+It reaches `lifecycle` and `features` only through core.feature.
 """

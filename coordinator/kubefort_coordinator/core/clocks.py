@@ -11,6 +11,8 @@ from kubefort.pki.ca import BACKDATED
 
 from kubefort_coordinator.core.context import Coordinator
 
+MAX_SKEW_S = 30.0
+"""The most by which the clock of a host that enrols may differ from the coordinator's."""
 TOLERANCE_S = BACKDATED.total_seconds()
 """Clocks that differ by less accept each other's new certificates."""
 
@@ -71,4 +73,15 @@ def require_undisputed(coordinator: Coordinator, action: str) -> None:
             f"cannot {action}: the coordinator's clock differs by more than {TOLERANCE_S / 60:.0f} minutes from "
             f"those of most hosts ({format_names(comparison.differ)})",
             "run `kfctl doctor`, and correct the clocks that are wrong",
+        )
+
+
+def check_clock(host: str, host_time: float, coordinator_time: float) -> None:
+    """Raise Refused if a host's clock differs from the coordinator's by more than MAX_SKEW_S."""
+    offset = host_time - coordinator_time
+    if abs(offset) > MAX_SKEW_S:
+        direction = "ahead of" if offset > 0 else "behind"
+        raise Refused(
+            f"the clock of {host} is {abs(offset):.0f} s {direction} the coordinator's",
+            "synchronize the clock, for example with `systemctl restart systemd-timesyncd` or chrony",
         )

@@ -16,11 +16,11 @@ from kubefort.model.reports.overview import Overview
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
-from kubefort_coordinator.core.engine.operation import OperationType
+from kubefort_coordinator.core.engine.operation import Kinds, OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.planner import Planner
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.hooks import Event, PlannedDrain, Point, Request, Step
+from kubefort_coordinator.core.hooks import Event, OutageTask, PlannedDrain, Point, Request, Step
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 Due = Callable[[Coordinator], Awaitable[Document | None]]
@@ -34,12 +34,14 @@ class Feature:
         operations, planners: The kinds of request that it handles.
         schedule: The name of an operation → when it starts by itself.
         controllers: Its background work.
+        outage_tasks: Each makes, for a state directory, some work that every coordinator does while none can lead.
     """
 
     operations: Sequence[OperationType[Any]] = ()
     planners: Sequence[Planner[Any]] = ()
     schedule: Mapping[str, Due] = {}
     controllers: Sequence[type[Controller]] = ()
+    outage_tasks: Sequence[Callable[[Path], OutageTask]] = ()
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         """Return the RPCs of ControlService that it answers, by name. The core authorizes and audits each call."""
@@ -75,6 +77,10 @@ class Feature:
         """Return a bundle's version → why the bundle is kept, for `kfctl bundle list`."""
         return {}
 
+    def service_problems(self, coordinator: Coordinator) -> Iterable[Finding]:
+        """Return every problem of a Service, for the metrics. The overview has only the first few."""
+        return ()
+
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         """Return what only `kfctl doctor` checks, for these hosts."""
         return ()
@@ -99,6 +105,16 @@ def install(coordinator: Coordinator, features: Sequence[Feature]) -> None:
 def installed_features(coordinator: Coordinator) -> Sequence[Feature]:
     """Return the features of a coordinator. It has none until `install` is called."""
     return coordinator.memory(_InstalledFeatures).features
+
+
+def operation_types(features: Iterable[Feature]) -> Kinds:
+    """Return the operation types of these features, by name."""
+    return {kind.name: kind for feature in features for kind in feature.operations}
+
+
+def planners(features: Iterable[Feature]) -> Mapping[str, Planner[Any]]:
+    """Return the planners of these features, by name."""
+    return {planner.name: planner for feature in features for planner in feature.planners}
 
 
 def check(coordinator: Coordinator, request: Request) -> None:

@@ -1,10 +1,11 @@
 """The moments at which the core calls its features. core.feature has the methods that receive them."""
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Literal, NamedTuple
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Literal, NamedTuple, Protocol
 
 from kubefort.model.document import Object
 from kubefort.model.hosts import connectivity
+from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import (
@@ -16,6 +17,8 @@ from kubefort.model.operations.operation import (
     UpgradeArguments,
 )
 from kubefort.model.settings.cluster import Cluster
+
+from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 
 # Feature.check
 
@@ -82,7 +85,30 @@ class AfterBatch(NamedTuple):
     gate: GateSettings
 
 
-Point = Install | Verify | AfterBootstrap | BeforeJoin | BeforeRemoval | BeforeUpgrade | BeforeBatch | AfterBatch
+class AfterRelocation(NamedTuple):
+    """The hosts and the virtual IP have their addresses in a new network."""
+
+    cluster: Cluster
+
+
+class RotateKeys(NamedTuple):
+    """The keys that authenticate advertisements are rotated."""
+
+    cluster: Cluster
+
+
+Point = (
+    Install
+    | Verify
+    | AfterBootstrap
+    | BeforeJoin
+    | BeforeRemoval
+    | BeforeUpgrade
+    | BeforeBatch
+    | AfterBatch
+    | AfterRelocation
+    | RotateKeys
+)
 
 # Feature.prepare
 
@@ -134,7 +160,13 @@ class StartScheduled(NamedTuple):
     """The scheduler starts the operations that are due."""
 
 
-Step = PlannedDrain | Evict | ReturnToService | CheckPods | Wipe | StartScheduled
+class StopLeader(NamedTuple):
+    """The process of the leader at this address stops. It does not wait for anything."""
+
+    address: str
+
+
+Step = PlannedDrain | Evict | ReturnToService | CheckPods | Wipe | StartScheduled | StopLeader
 
 # Feature.notice
 
@@ -183,4 +215,42 @@ class ObjectsInstalled(NamedTuple):
     objects: Sequence[Object]
 
 
-Event = ServerStarts | HostConnected | HostReported | HostStops | HostRevoked | HostRemoved | ObjectsInstalled
+class RestoreConfirmed(NamedTuple):
+    """An operator has confirmed the state from a backup. A host that was revoked since may know its secrets."""
+
+
+Event = (
+    ServerStarts
+    | HostConnected
+    | HostReported
+    | HostStops
+    | HostRevoked
+    | HostRemoved
+    | ObjectsInstalled
+    | RestoreConfirmed
+)
+
+# Feature.outage_tasks
+
+
+class ReplicaAccess(Protocol):
+    """A coordinator's own copy of the state, while it cannot take part in an election."""
+
+    @property
+    def store(self) -> SqliteStore: ...
+    @property
+    def config(self) -> Coordinators: ...
+    @property
+    def in_thread(self) -> Callable[[Callable[[], None]], Awaitable[None]]: ...
+    def require_no_competing_leader(self, timeout: float) -> None: ...
+    def catch_up_without_quorum(self) -> None: ...
+
+
+class OutageTask(Protocol):
+    """Work that cannot wait for a leader, while etcd has no quorum."""
+
+    def reset(self) -> None:
+        """Note that etcd works."""
+
+    async def run_if_due(self, replica: ReplicaAccess) -> None:
+        """Act if that is due. It is called after each failed attempt to take part in an election."""

@@ -1,1 +1,1 @@
-"""One directory for each feature. A `feature.py` says what one adds to the core, and `registry.py` lists those."""
+"""The optional features. Each imports the core and `lifecycle`, and no other feature."""

@@ -23,7 +23,7 @@ from kubefort.model.hosts.spec import decode_stored
 from kubefort.system import files
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
-from kubefort_coordinator.core.operations.registry import operation_types
+from kubefort_coordinator.core.feature import operation_types
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE

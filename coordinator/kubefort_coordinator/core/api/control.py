@@ -36,8 +36,7 @@ from kubefort_coordinator.core.engine import node_zones, planner
 from kubefort_coordinator.core.engine.operation import with_live_warnings
 from kubefort_coordinator.core.engine.progress import differences
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.feature import installed_features
-from kubefort_coordinator.core.operations.registry import planners
+from kubefort_coordinator.core.feature import installed_features, planners
 from kubefort_coordinator.core.pki import operators, users
 from kubefort_coordinator.core.state.records.documents import OperatorRecord
 from kubefort_coordinator.core.util import memory, off_loop

@@ -21,6 +21,7 @@ from kubefort_coordinator.core.agents.sessions import AgentSessions
 from kubefort_coordinator.core.api import claims, own_operation
 from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.host_input import check_message, enrolment_facts
+from kubefort_coordinator.core.clocks import check_clock
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import (
     defaults_for_new_host,
@@ -31,7 +32,6 @@ from kubefort_coordinator.core.desired.render import (
 )
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord, TokenRecord
-from kubefort_coordinator.lifecycle.hosts.preflight import check_clock
 
 DISCONNECT_TIMEOUT_S = 35.0
 """Seconds to wait for the connection of a stopped or powered-off host to close; longer than the keepalive timeout."""

@@ -42,6 +42,7 @@ from kubefort_coordinator.core.api.host_limits import limited
 from kubefort_coordinator.core.api.transport.metering import CONNECTION
 from kubefort_coordinator.core.artifacts.bundles import CHUNK
 from kubefort_coordinator.core.artifacts.downloads import RateLimiter, rate_limit
+from kubefort_coordinator.core.clocks import check_clock
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.route_feed import Subscriber
 from kubefort_coordinator.core.desired.service_addresses import key_names, with_addresses_of
@@ -50,7 +51,6 @@ from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.pki.keystore import may_fetch
 from kubefort_coordinator.core.state.records.access import Records
-from kubefort_coordinator.lifecycle.hosts.preflight import check_clock
 
 PROTOCOL = 1
 OLDEST = 1

@@ -27,8 +27,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.operation import OperationType, interruption
-from kubefort_coordinator.core.feature import installed_features
-from kubefort_coordinator.core.operations.registry import operation_types, planners
+from kubefort_coordinator.core.feature import installed_features, operation_types, planners
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 

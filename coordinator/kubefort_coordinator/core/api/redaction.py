@@ -23,6 +23,7 @@ from kubefort.model.hosts import reasons
 from kubefort.model.hosts.log import LogLine
 from kubefort.model.hosts.status import Check, Event, NodeStatus
 from kubefort.model.operations.operation import OperationState, Plan
+from kubefort.model.operations.phases import PREFLIGHT, WAIT_FOR_HOSTS
 from kubefort.model.reports import health
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER
@@ -35,7 +36,6 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.api.permissions import role_for_operation
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util import background
-from kubefort_coordinator.lifecycle.join.hosts import Preflight, WaitForHosts
 
 ADMINS_ONLY = "(only an admin can see the details)"
 _PRIVATE_WAIT = "a condition that only an admin can see"
@@ -225,7 +225,7 @@ class Redactor:
             public_phases: tuple[str, ...] = ()
         else:
             is_private = state.kind != "join"
-            public_phases = (Preflight.name, WaitForHosts.name)
+            public_phases = (PREFLIGHT, WAIT_FOR_HOSTS)
 
         def redact(message: str, phase_name: str | None = None, placeholder: str = ADMINS_ONLY) -> str:
             """Reduce a private message to what quotes the calling host, or to `placeholder`. Redact any other."""

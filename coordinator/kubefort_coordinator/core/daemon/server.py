@@ -24,10 +24,8 @@ from kubefort_coordinator.core.daemon import scheduler
 from kubefort_coordinator.core.daemon.port import GrpcPort
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.feature import installed_features
-from kubefort_coordinator.core.operations.registry import operation_types
+from kubefort_coordinator.core.feature import installed_features, operation_types
 from kubefort_coordinator.core.util import memory
-from kubefort_coordinator.lifecycle.rollout import cordon
 
 LOG = log.get("server")
 
@@ -92,7 +90,7 @@ class Reissuer(Controller):
         await self._coordinator.changed.wait(self._changes_seen)
 
 
-CONTROLLERS: tuple[type[Controller], ...] = (Reissuer, scheduler.Scheduler, cordon.Cordons, OperatorBinding)
+CONTROLLERS: tuple[type[Controller], ...] = (Reissuer, scheduler.Scheduler, OperatorBinding)
 """The controllers of the core."""
 
 

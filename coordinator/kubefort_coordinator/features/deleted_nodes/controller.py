@@ -18,7 +18,6 @@ from kubefort_coordinator.core.desired.render import labelled_node_of
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.lifecycle.health.cluster import Background
 from kubefort_coordinator.lifecycle.health.nodes import pressures
 from kubefort_coordinator.lifecycle.hosts.node_labels import is_role_taint, merge_taints, node_patch
@@ -29,7 +28,7 @@ MIN_INTERVAL_S = 0.5
 NODES_PER_EXTRA_SECOND = 1000
 """The pause between two checks grows with the cluster, because each check goes through all Nodes."""
 
-_OPERATIONS_REMOVING_NODES = ("reset", FENCE, POWER)
+_OPERATIONS_REMOVING_NODES = ("reset", "node-fence", "node-power")
 _OPERATIONS_REPLACING_ETCD_DATA = ("etcd-restore", "accept-etcd-data", "restore", "relocate")
 _CSI_ANNOTATION = "csi.volume.kubernetes.io/nodeid"
 

@@ -33,11 +33,10 @@ from kubefort_coordinator.core.api.access import short_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
 from kubefort_coordinator.core.engine import controller, journal
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord
 from kubefort_coordinator.features.metrics import catalog, hosts
 from kubefort_coordinator.features.metrics.catalog import Metric, MetricSample
-from kubefort_coordinator.features.service_addresses import holders
-from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 from kubefort_coordinator.lifecycle.health.cluster import Background
 from kubefort_coordinator.lifecycle.health.connectivity import reporting as connectivity
 
@@ -280,10 +279,9 @@ def _vip_samples(overview: Overview) -> Iterator[MetricSample]:
 def _service_address_samples(coordinator: Coordinator, overview: Overview) -> Iterator[MetricSample]:
     for entry in overview.service_addresses:
         yield catalog.ADDRESS_HOLDERS.sample(len(entry.holders), entry.address, entry.service)
-    # These come from their sources, because an overview has only the first few of them.
-    problems = (*holders.faults(coordinator), *coordinator.memory(ServiceProgress).problems)
     counts = Counter(dict.fromkeys(_ADDRESS_FAULTS, 0))
-    counts.update(problem.reason for problem in problems)
+    for feature in installed_features(coordinator):
+        counts.update(problem.reason for problem in feature.service_problems(coordinator))
     for reason, count in counts.items():
         yield catalog.ADDRESS_PROBLEMS.sample(count, reason)
 

@@ -18,6 +18,7 @@ from kubefort_coordinator.features.power import (
     controller,
     fence,
     guards,
+    lost_quorum,
     operation,
     outage,
     returned_hosts,
@@ -31,6 +32,7 @@ from kubefort_coordinator.features.power.memory import PowerMemory
 class Power(Feature):
     operations = (operation.OPERATION_TYPE, fence.OPERATION_TYPE, settings.OPERATION_TYPE)
     controllers = (controller.MissingHosts, view.Readings, returned_hosts.ReturnedHosts)
+    outage_tasks = (lost_quorum.LostQuorum,)
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         async def read(request: wire.GetPowerRequest, context: Any) -> wire.GetPowerResponse:
@@ -40,6 +42,11 @@ class Power(Feature):
             return wire.GetPowerResponse(reading=document.encode(reading))
 
         return {"GetPower": read}
+
+    async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str | None:
+        if isinstance(step, hooks.StopLeader):
+            await announcements.record_own(coordinator, step.address)
+        return None
 
     def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
         match event:

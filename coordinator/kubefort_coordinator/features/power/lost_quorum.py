@@ -10,24 +10,22 @@ unreachable, or this host has booted since the last leader, and the BMC has not 
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
 
 from kubefort.errors import KubefortError
-from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.model.settings.power import PowerReading
 from kubefort.system import file_status, files, log
 
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.hooks import ReplicaAccess
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
+from kubefort_coordinator.core.state.store.sqlite import copy_database
 from kubefort_coordinator.features.power import guards, outage, switch
 from kubefort_coordinator.features.power.bmc.call import PowerError
 from kubefort_coordinator.features.power.evidence import switched_off
@@ -39,19 +37,6 @@ LEADER_CHECK_TIMEOUT_S = 1.0
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 NO_OUTAGE = "no-outage"
 """A file that exists while etcd lacks its quorum for another reason than an outage, so that a reboot proves none."""
-
-
-class ReplicaAccess(Protocol):
-    """What this module needs of lifecycle.replication.replica.Replica."""
-
-    @property
-    def store(self) -> SqliteStore: ...
-    @property
-    def config(self) -> Coordinators: ...
-    @property
-    def in_thread(self) -> Callable[[Callable[[], None]], Awaitable[None]]: ...
-    def require_no_competing_leader(self, timeout: float) -> None: ...
-    def catch_up_without_quorum(self) -> None: ...
 
 
 @dataclass
@@ -83,7 +68,7 @@ class LostQuorum:
         self._lost_power = {}
         self._kept_off = set()
 
-    async def power_on_if_due(self, replica: ReplicaAccess) -> None:
+    async def run_if_due(self, replica: ReplicaAccess) -> None:
         """Power on the members that are off, if an attempt is due. The replica must be closed afterwards."""
         if self._next_attempt_at is None:
             self._next_attempt_at = time.monotonic() + INTERVAL_S

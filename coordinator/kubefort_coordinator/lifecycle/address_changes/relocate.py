@@ -16,6 +16,7 @@ from kubefort.model.text import format_names
 from msgspec.structs import replace
 
 from kubefort_coordinator.core import coordinators as replication
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import concurrency
@@ -29,7 +30,6 @@ from kubefort_coordinator.core.engine.operation import (
 )
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, HostRecord
-from kubefort_coordinator.features.service_addresses.pool import UpdateServices
 from kubefort_coordinator.lifecycle.addons import content
 from kubefort_coordinator.lifecycle.addons.phases import InstallAddon
 from kubefort_coordinator.lifecycle.address_changes import host_addresses
@@ -229,8 +229,7 @@ def phases(arguments: RelocateArguments, coordinator: Coordinator) -> tuple[Phas
     steps += kube_proxy.speed_up(coordinator, is_repair=True)
     if cluster.vip:
         steps.append(WaitForVirtualIP())
-    if cluster.service_load_balancer:
-        steps.append(UpdateServices())
+    steps += feature.phases(coordinator, hooks.AfterRelocation(cluster))
     # The final check includes the add-ons, which need the pods of a skipped host.
     if not arguments.skipped:
         steps.append(final_check(cluster, arguments.hosts))

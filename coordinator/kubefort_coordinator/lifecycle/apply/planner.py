@@ -24,36 +24,20 @@ from kubefort.model.settings.cluster import Cluster, RunMode
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.operation import Kinds
+from kubefort_coordinator.core.engine.operation import require_kind
 from kubefort_coordinator.core.engine.planner import Planner, Steps, request_id
-from kubefort_coordinator.features.power import settings as power_settings
-from kubefort_coordinator.features.service_addresses import pool as service_pool
+from kubefort_coordinator.core.feature import installed_features, operation_types
 from kubefort_coordinator.lifecycle.addons import drift, own_objects
 from kubefort_coordinator.lifecycle.addons import operations as addons
 from kubefort_coordinator.lifecycle.addons.memory import CoreObjects
-from kubefort_coordinator.lifecycle.address_changes import set_address
 from kubefort_coordinator.lifecycle.apply import diff, node_drift, resolution, unfinished, version, view
 from kubefort_coordinator.lifecycle.apply.differences import Changes
 from kubefort_coordinator.lifecycle.apply.resolution import Resolution, Source
 from kubefort_coordinator.lifecycle.nodes import blockers
-from kubefort_coordinator.lifecycle.reconfigure import convert, load_balancer, settings
+from kubefort_coordinator.lifecycle.reconfigure import load_balancer
 from kubefort_coordinator.lifecycle.reconfigure.core_components import turned_off
 from kubefort_coordinator.lifecycle.reconfigure.validation import check_settings
-from kubefort_coordinator.lifecycle.replication import store
 
-_KINDS: Kinds = {
-    kind.name: kind
-    for kind in (
-        addons.OPERATION_TYPE,
-        power_settings.OPERATION_TYPE,
-        convert.OPERATION_TYPE,
-        settings.OPERATION_TYPE,
-        set_address.OPERATION_TYPE,
-        load_balancer.OPERATION_TYPE,
-        store.OPERATION_TYPE,
-        service_pool.OPERATION_TYPE,
-    )
-}
 _PODS_TIMEOUT_S = 5.0
 
 
@@ -237,12 +221,13 @@ def _check_operations(operations: list[version.Step], coordinator: Coordinator, 
     Settings are validated with the run modes that the conversions before them leave, and for the Kubernetes version
     `target`, which is None if there is no upgrade.
     """
+    kinds = operation_types(installed_features(coordinator))
     converted_run_modes: dict[str, RunMode] = {}
     earlier_configure: ConfigureArguments | None = None
     for kind, step in operations:
         if isinstance(step, UpgradeArguments):
             continue  # it was checked when it was planned
-        admission = _KINDS[kind].admission
+        admission = require_kind(kinds, kind).admission
         arguments = admission.resolve(step, coordinator)
         if isinstance(arguments, ConfigureArguments):
             earlier_configure = msgspec.structs.replace(arguments, run_modes=converted_run_modes | arguments.run_modes)

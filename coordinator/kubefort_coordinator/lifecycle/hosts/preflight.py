@@ -19,12 +19,12 @@ from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.settings.cluster import CONTROL_PLANE, VirtualIP
 from kubefort.model.text import format_names
 
+from kubefort_coordinator.core.clocks import check_clock
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import artifacts_for
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.fan_out import fan_out
 
-MAX_SKEW_S = 30.0
 RESPONSE_TIMEOUT_S = 60.0
 """Seconds that a node has to run its checks. They take about one, but more than 15 on a host with no idle CPU."""
 WORKER_TIMEOUT_S = 20.0
@@ -50,17 +50,6 @@ class HostCheck(NamedTuple):
 
     host: str
     check: Check
-
-
-def check_clock(host: str, host_time: float, coordinator_time: float) -> None:
-    """Raise Refused if a host's clock differs from the coordinator's by more than MAX_SKEW_S."""
-    offset = host_time - coordinator_time
-    if abs(offset) > MAX_SKEW_S:
-        direction = "ahead of" if offset > 0 else "behind"
-        raise Refused(
-            f"the clock of {host} is {abs(offset):.0f} s {direction} the coordinator's",
-            "synchronize the clock, for example with `systemctl restart systemd-timesyncd` or chrony",
-        )
 
 
 def clock(coordinator: Coordinator, host: str) -> list[Check]:

@@ -5,6 +5,7 @@ from typing import ClassVar
 
 from kubefort import findings
 from kubefort.errors import KubefortError
+from kubefort.model.operations.phases import PREFLIGHT, WAIT_FOR_HOSTS
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
@@ -20,7 +21,7 @@ class WaitForHosts(Phase):
     """Wait until every expected host has enrolled."""
 
     hosts: tuple[str, ...] = ()
-    name: ClassVar[str] = "wait-for-hosts"
+    name: ClassVar[str] = WAIT_FOR_HOSTS
     deadline: ClassVar[float] = 3600.0
 
     @property
@@ -38,7 +39,7 @@ class Preflight(Phase):
     """Collect the preflight checks of all hosts into one report, before any host is changed."""
 
     hosts: tuple[str, ...] = ()
-    name: ClassVar[str] = "preflight"
+    name: ClassVar[str] = PREFLIGHT
     deadline: ClassVar[float] = 300.0
 
     @property
@@ -79,7 +80,7 @@ class PreflightMembers(Phase):
 
     version: str = ""
     ignored: tuple[str, ...] = ()
-    name: ClassVar[str] = "preflight"
+    name: ClassVar[str] = PREFLIGHT
     deadline: ClassVar[float] = 300.0
 
     @property

@@ -9,7 +9,7 @@ Only the serving coordinator listens on the ports. Agents and kfctl try every ad
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -20,15 +20,15 @@ from kubefort.model.text import join_nonempty
 from kubefort.system import file_status, files, log, paths
 from kubefort.system.sd_notify import notify
 
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
+from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records import opening
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.state.store import Store
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.power import announcements
-from kubefort_coordinator.features.power.lost_quorum import LostQuorum
 from kubefort_coordinator.lifecycle.backups import snapshots
 from kubefort_coordinator.lifecycle.backups.backup import roll_back, take_over
 from kubefort_coordinator.lifecycle.etcd_repair.defragment_phases import SPACE_FREED
@@ -49,6 +49,7 @@ class LeaderElection:
     Attributes:
         make: Builds the coordinator for an etcd store or, given None, for the local SQLite file.
         run_directory: Where this host's agent and kfctl leave word of a shutdown.
+        features: Those whose `outage_tasks` run while no coordinator can lead.
         serving: The coordinator while this process serves, otherwise None. `server` is its server.
         sees_leader: This replica has found a leader, when it last tried.
     """
@@ -58,6 +59,7 @@ class LeaderElection:
     make: Callable[[Store | None], Coordinator]
     config: Path = paths.COORDINATORS
     run_directory: Path = paths.RUN
+    features: Sequence[Feature] = ()
     serving: Coordinator | None = field(default=None, init=False)
     server: Server | None = field(default=None, init=False)
     sees_leader: bool = field(default=False, init=False)
@@ -65,7 +67,7 @@ class LeaderElection:
     _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
 
     def __post_init__(self) -> None:
-        self._lost_quorum = LostQuorum(self.directory)
+        self._outage_tasks = [make(self.directory) for installed in self.features for make in installed.outage_tasks]
 
     def summary(self) -> str:
         """Return the status line that `systemctl status` shows."""
@@ -160,7 +162,8 @@ class LeaderElection:
                 if is_handed_over:
                     return True
                 self._full_etcd.reset()
-                self._lost_quorum.reset()
+                for task in self._outage_tasks:
+                    task.reset()
                 self._last_error = None
                 self.sees_leader = replica.sees_leader
                 if replica.sees_leader or replica.is_leader:
@@ -181,7 +184,8 @@ class LeaderElection:
             replica, self.directory, self.run_directory, self.make, self.listen
         )
         if isinstance(election_error, Unavailable) and self._countdown() is None:
-            await self._lost_quorum.power_on_if_due(replica)
+            for task in self._outage_tasks:
+                await task.run_if_due(replica)
             await self._full_etcd.repair_if_due(replica)
 
     def _countdown(self) -> cluster_shutdown.Countdown | None:
@@ -203,7 +207,7 @@ class LeaderElection:
                 task = asyncio.current_task()
                 is_process_stopping = task is not None and task.cancelling() > 0
                 if is_process_stopping and self._countdown() is None:
-                    await announcements.record_own(coordinator, address)
+                    await feature.prepare(coordinator, hooks.StopLeader(address))
                 coordinator.events.flush()
                 with contextlib.suppress(Unavailable):
                     await replica.store.durable()

@@ -8,10 +8,10 @@ from kubefort.model.operations.operation import ConfirmRestoreArguments
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.operation import Admission, OperationType, Preview
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
-from kubefort_coordinator.features.service_addresses import keys
 from kubefort_coordinator.lifecycle.restore.learn_phases import LearnHosts, LearnKeys
 
 LISTED_HOSTS = 50
@@ -19,7 +19,7 @@ LISTED_HOSTS = 50
 
 @dataclass(frozen=True)
 class ConfirmRestore(Phase):
-    """Let the scheduler and the controllers act again. A host that was revoked since may know the Service key."""
+    """Let the scheduler and the controllers act again."""
 
     name: ClassVar[str] = "confirm-restore"
     title: ClassVar[str] = "Allow automatic snapshots, repairs and reboots again"
@@ -27,7 +27,7 @@ class ConfirmRestore(Phase):
     async def run(self, coordinator: Coordinator) -> Outcome:
         if coordinator.records.is_unconfirmed():
             with coordinator.publisher.transaction():
-                keys.mark_exposed(coordinator)
+                feature.notice(coordinator, hooks.RestoreConfirmed())
                 coordinator.publisher.update_cluster(unconfirmed=False)
         return DONE
 

@@ -16,9 +16,10 @@ from kubefort.model.settings.rollout_defaults import DRAIN_TIMEOUT_S
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Paused, Postponed
+from kubefort_coordinator.core.state.records.documents import DrainStart
 from kubefort_coordinator.lifecycle.rollout import cordon, pods_gate
 from kubefort_coordinator.lifecycle.rollout.rules import batches, drain, reader
-from kubefort_coordinator.lifecycle.rollout.rules.drain import DrainDecision, DrainStart, Hold, HoldReason, NodeDrain
+from kubefort_coordinator.lifecycle.rollout.rules.drain import DrainDecision, Hold, HoldReason, NodeDrain
 from kubefort_coordinator.lifecycle.rollout.rules.placement import Placement
 from kubefort_coordinator.lifecycle.rollout.rules.view import PodView, View
 from kubefort_coordinator.lifecycle.workloads import eviction as api_drain

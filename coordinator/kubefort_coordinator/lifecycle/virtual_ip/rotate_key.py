@@ -14,16 +14,13 @@ from kubefort.model.document import Document
 from kubefort.model.hosts.spec import VipKeyReference
 from kubefort.model.network.vip import VipStatus
 from kubefort.model.operations.operation import VipRotateKeyArguments
-from msgspec.structs import replace
 
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.desired.service_addresses import in_term, key_id
 from kubefort_coordinator.core.engine import concurrency
 from kubefort_coordinator.core.engine.operation import Admission, OperationType
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, wait_for_all
-from kubefort_coordinator.features.service_addresses import keys
-from kubefort_coordinator.features.service_addresses.holders import reported
-from kubefort_coordinator.features.service_addresses.keys import participants
+from kubefort_coordinator.core.state.records.documents import ClusterRecord
 from kubefort_coordinator.lifecycle.hosts import vip
 from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 from kubefort_coordinator.lifecycle.virtual_ip.move import require_virtual_ip
@@ -118,81 +115,12 @@ def _wait_for_candidates(coordinator: Coordinator, is_ready: Callable[[VipStatus
     return wait_for_all([blocker_of(candidate.name) for candidate in vip.candidates(coordinator)])
 
 
-@dataclass(frozen=True)
-class AcceptServiceKey(Phase):
-    """Distribute the next key. An interrupted rotation continues with the key that it had."""
-
-    name: ClassVar[str] = "accept-service-key"
-    title: ClassVar[str] = "Distribute the new key for Service addresses"
-    deadline: ClassVar[float] = 300.0
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        record = coordinator.records.require_cluster()
-        versions = record.service_keys
-        is_rotating = bool(versions.other)
-        if not is_rotating:
-            new_version = in_term(versions.signing, record.term) + 1
-            coordinator.pki.ensure_service_key(new_version)
-            coordinator.publisher.update_cluster(service_keys=replace(versions, other=new_version, exposed=False))
-        return _wait_for_service_keys(coordinator)
-
-
-@dataclass(frozen=True)
-class SendServiceKey(Phase):
-    """Sign with the new key. Both keys are still accepted."""
-
-    name: ClassVar[str] = "send-service-key"
-    title: ClassVar[str] = "Sign the advertisements of Service addresses with the new key"
-    deadline: ClassVar[float] = 300.0
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        versions = coordinator.records.require_cluster().service_keys
-        if versions.other > versions.signing:
-            coordinator.publisher.update_cluster(
-                service_keys=replace(versions, signing=versions.other, other=versions.signing)
-            )
-        return _wait_for_service_keys(coordinator)
-
-
-@dataclass(frozen=True)
-class DropServiceKey(Phase):
-    """Accept only the new key."""
-
-    name: ClassVar[str] = "drop-service-key"
-    title: ClassVar[str] = "Remove the old key for Service addresses"
-    deadline: ClassVar[float] = 300.0
-
-    async def run(self, coordinator: Coordinator) -> Outcome:
-        versions = coordinator.records.require_cluster().service_keys
-        if versions.other:
-            coordinator.publisher.update_cluster(service_keys=replace(versions, other=0, rotated=coordinator.clock()))
-            coordinator.pki.prune_service_keys(versions.signing)
-        return _wait_for_service_keys(coordinator)
-
-
-def _wait_for_service_keys(coordinator: Coordinator) -> Outcome:
-    """Wait until the hosts with Service addresses sign with the recorded key, and accept exactly the recorded ones."""
-    versions = coordinator.records.require_cluster().service_keys
-    signing_id = key_id(versions.signing)
-    accepted_ids = {key_id(version) for version in (versions.signing, versions.other) if version}
-    waits = []
-    for host in participants(coordinator):
-        status = reported(coordinator, host.name)
-        has_keys = status is not None and status.send_key_id == signing_id and set(status.key_ids) == accepted_ids
-        if not has_keys:
-            coordinator.hosts.require_unpaused(host.name)
-            waits.append(f"kubefort-vip on {host.name} to load the keys for Service addresses")
-    return wait_for_all(waits)
-
-
 def phases(_: VipRotateKeyArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     record = coordinator.records.require_cluster()
     planned: list[Phase] = []
-    uses_vrrp = record.cluster.vip is not None and not record.announces_vip
-    if uses_vrrp:
+    if _uses_vrrp(record):
         planned += [AcceptNewKey(), SendNewKey(), DropOldKeys()]
-    if record.cluster.service_load_balancer:
-        planned += [AcceptServiceKey(), SendServiceKey(), DropServiceKey()]
+    planned += feature.phases(coordinator, hooks.RotateKeys(record.cluster))
     return tuple(planned)
 
 
@@ -219,23 +147,28 @@ OPERATION_TYPE: OperationType[VipRotateKeyArguments] = OperationType(
 
 
 def rotation_due(coordinator: Coordinator) -> bool:
-    """Return whether a key is due for rotation, no operation is running, and all hosts that use keys are ready.
-
-    One operation rotates both the VRRP key and the key of the Service addresses. So if the cluster uses VRRP, the
-    hosts of the virtual IP must be ready whichever key is due.
-    """
+    """Return whether the VRRP key is due for rotation, and the rotation can start."""
     record = coordinator.records.cluster()
-    service_key_is_due = keys.rotation_due(coordinator, ROTATE_AFTER_S)
-    if record is None or not record.bootstrapped or record.cluster.vip is None or record.announces_vip:
-        # The cluster does not use VRRP.
-        return service_key_is_due
-
-    # Without a key, VRRP is not authenticated yet. The same operation turns that on.
-    vrrp_key_is_due = not record.vip_keys or coordinator.clock() - record.vip_rotated >= ROTATE_AFTER_S
-    if not (service_key_is_due or vrrp_key_is_due):
+    if record is None or not record.bootstrapped or not _uses_vrrp(record):
         return False
+    # Without a key, VRRP is not authenticated yet. The same operation turns that on.
+    is_due = not record.vip_keys or coordinator.clock() - record.vip_rotated >= ROTATE_AFTER_S
+    return is_due and can_start(coordinator)
+
+
+def _uses_vrrp(record: ClusterRecord) -> bool:
+    return record.cluster.vip is not None and not record.announces_vip
+
+
+def can_start(coordinator: Coordinator) -> bool:
+    """Return whether no operation is running, and the hosts that use the VRRP key are ready.
+
+    One operation rotates all keys, so that must hold whichever of them is due.
+    """
     if coordinator.hosts.are_busy():
         return False
+    if not _uses_vrrp(coordinator.records.require_cluster()):
+        return True
 
     hosts = [candidate.name for candidate in vip.candidates(coordinator)]
     if not hosts:

@@ -10,6 +10,9 @@ MANY = 100
 """An operation with more phases is summarized in overviews and in progress output."""
 GATE = "gate"
 """The name of the phase between two batches of a rollout."""
+PREFLIGHT = "preflight"
+WAIT_FOR_HOSTS = "wait-for-hosts"
+"""The names of the phases whose messages a joining host may read."""
 STALLED_S = 600.0
 """A rollout that has been in one phase for this long counts as waiting."""
 _SLICE = 128

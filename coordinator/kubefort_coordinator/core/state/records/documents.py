@@ -40,8 +40,6 @@ from kubefort.model.settings.keys import Key, KeyStep
 from kubefort.model.settings.power import Bmc
 from kubefort.model.settings.removed_flags import in_version
 
-from kubefort_coordinator.lifecycle.rollout.rules.drain import DrainStart
-
 
 class CoordinatorSettings(Document, frozen=True):
     """The address at which agents reach the coordinator. Written by `setup`.
@@ -160,6 +158,24 @@ class RebootState(Document, frozen=True):
         if status is None or not status.reboot_required:
             return False
         return all(reason in self.unresolved for reason in status.reboot_required)
+
+
+class DrainStart(Document, frozen=True):
+    """What a drain found when it had cordoned its node. Workloads are named as "KIND NAMESPACE/NAME".
+
+    Attributes:
+        pods: The UIDs of the pods on the node, the ready ones first. The others count as newcomers.
+        replicated: The workloads that wanted several pods. A custom kind may not say so once a pod is gone.
+        fully_ready: Those of them that had all their pods ready.
+    """
+
+    pods: tuple[str, ...] = ()
+    replicated: tuple[str, ...] = ()
+    fully_ready: tuple[str, ...] = ()
+
+    def lists(self, uid: str) -> bool:
+        """Return whether a pod was on the node at the start."""
+        return uid in self.pods
 
 
 class Cordon(Document, frozen=True):

@@ -21,7 +21,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Hos
 from kubefort_coordinator.features.power import lost_quorum, outage
 from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
 from kubefort_coordinator.lifecycle.replication.replica import Replica, move
-from kubefort_coordinator.registry import with_features
+from kubefort_coordinator.registry import FEATURES, with_features
 
 from tests.lab.bmc import Emulator
 from tests.support.bmc import running_bmc
@@ -65,15 +65,17 @@ def replica_of_cp1(
 
 async def try_twice(directory: Path, monkeypatch: pytest.MonkeyPatch, between: Any = lambda: None) -> None:
     """Run the coordinator's main loop until it has made two attempts."""
-    attempts, attempt = list[None](), lost_quorum.LostQuorum.power_on_if_due
+    attempts, attempt = list[None](), lost_quorum.LostQuorum.run_if_due
 
     async def counted(self: lost_quorum.LostQuorum, replica: Replica) -> None:
         await attempt(self, replica)
         attempts.append(between())
 
     monkeypatch.setattr(lost_quorum, "INTERVAL_S", 0.0)
-    monkeypatch.setattr(lost_quorum.LostQuorum, "power_on_if_due", counted)
-    election = LeaderElection(directory, "127.0.0.1", lambda _: pytest.fail("elected"), directory / "coordinators.json")
+    monkeypatch.setattr(lost_quorum.LostQuorum, "run_if_due", counted)
+    election = LeaderElection(
+        directory, "127.0.0.1", lambda _: pytest.fail("elected"), directory / "coordinators.json", features=FEATURES
+    )
     election._full_etcd._due = float("inf")
     task = asyncio.create_task(election.run())
     await asyncio.wait_for(until(lambda: len(attempts) >= 2 or task.done()), 120)

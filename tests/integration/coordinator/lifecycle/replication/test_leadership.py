@@ -413,7 +413,7 @@ def test_a_new_leader_continues_the_shutdown_that_its_host_has_heard_of(cluster,
     assert not SNAPSHOT_TABLE.all(coordinator.records)
 
     power_ons = []
-    monkeypatch.setattr(LostQuorum, "power_on_if_due", lambda *_: asyncio.to_thread(power_ons.append, None))
+    monkeypatch.setattr(LostQuorum, "run_if_due", lambda *_: asyncio.to_thread(power_ons.append, None))
     stop(cluster, "cp1")
     cluster.power_off("cp2", "cp3")
     start(cluster, "cp1")

@@ -36,7 +36,6 @@ from kubefort_coordinator.features.service_addresses.progress import ServiceProg
 from kubefort_coordinator.lifecycle.apply import planner
 from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents
 from kubefort_coordinator.lifecycle.rollout.evict import Eviction
-from kubefort_coordinator.lifecycle.virtual_ip import rotate_key
 from kubefort_coordinator.registry import with_features
 from msgspec.structs import replace
 
@@ -302,11 +301,10 @@ async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinato
 
 def test_rotation_is_not_scheduled_while_a_host_of_the_virtual_ip_is_down(coordinator: Coordinator) -> None:
     keys.mark_exposed(coordinator)
-    assert rotate_key.rotation_due(coordinator)
+    assert keys.rotation_due(coordinator, 1000.0)
     record = coordinator.records.require_cluster()
     coordinator.records.put_cluster(replace(record, cluster=replace(record.cluster, vip=VirtualIP("192.0.2.100"))))
-    assert keys.rotation_due(coordinator, 1000.0)
-    assert not rotate_key.rotation_due(coordinator)
+    assert not keys.rotation_due(coordinator, 1000.0)
 
 
 def plan(coordinator: Coordinator, setting: str) -> list[object]:

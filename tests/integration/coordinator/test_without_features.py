@@ -1,4 +1,4 @@
-"""The core works with an empty list of features."""
+"""A cluster works without any optional feature."""
 
 import subprocess
 import sys
@@ -7,10 +7,11 @@ import pytest
 from kubefort.errors import InvalidInput
 from kubefort.model.document import decode
 from kubefort.model.operations.operation import (
-    NodeArguments,
     ResetArguments,
 )
+from kubefort.model.operations.reboot import RebootArguments
 from kubefort.model.reports.overview import Overview
+from kubefort_coordinator.registry import FEATURES
 
 from tests.explore.rollouts import (
     bootstrap,
@@ -19,13 +20,15 @@ from tests.explore.rollouts import (
 )
 from tests.explore.templates import NEW, OLD, entries
 
+LIFECYCLE = [feature for feature in FEATURES if ".lifecycle." in type(feature).__module__]
 
-def test_the_core_bootstraps_joins_upgrades_and_resets_hosts(simulate):
+
+def test_the_lifecycle_bootstraps_joins_upgrades_and_resets_hosts(simulate):
     def versions():
         overview = decode(cluster.call("GetOverview").overview, Overview, "overview")
         return {host.name: host.kubernetes_version for host in overview.hosts}
 
-    cluster, names = simulate(0, 0, features=()), ("cp1", "cp2", "cp3", "w1", "w2")
+    cluster, names = simulate(0, 0, features=LIFECYCLE), ("cp1", "cp2", "cp3", "w1", "w2")
     for name in cluster.simulation.server.controllers.keys() - {"cordons", "server-certificate"}:
         cluster.start_controller(name)
     assert bootstrap(cluster, entries(3, 1), vip=None).status == "succeeded"
@@ -41,11 +44,11 @@ def test_the_core_bootstraps_joins_upgrades_and_resets_hosts(simulate):
         state = cluster.run("reset", ResetArguments(name, force=name != "w2"))
         assert (state.status, state.error) == ("succeeded", "")
     assert (cluster.coordinator.records.hosts(), cluster.coordinator.records.cluster()) == ([], None)
-    with pytest.raises(InvalidInput, match=r"choose from bootstrap, join, reset, upgrade\b"):
-        cluster.start("drain", NodeArguments("w1"))
+    with pytest.raises(InvalidInput, match="unknown kind of operation 'reboot'"):
+        cluster.start("reboot", RebootArguments(all=True))
 
 
-def test_the_server_loads_no_feature():
+def test_the_server_loads_only_the_core():
     script = "import sys, kubefort_coordinator.core.daemon.server; print(*sys.modules)"
     loaded = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout.split()
     assert {name.split(".")[1] for name in loaded if name.startswith("kubefort_coordinator.")} == {"core"}

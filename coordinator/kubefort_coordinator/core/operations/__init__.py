@@ -1,1 +1,0 @@
-"""Bootstrap a cluster, join and reset hosts, and upgrade Kubernetes."""
