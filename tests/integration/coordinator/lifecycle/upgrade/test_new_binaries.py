@@ -3,7 +3,6 @@
 import hashlib
 import json
 import shlex
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -42,8 +41,9 @@ from tests.explore.rollouts import (
     upgrade_arguments,
 )
 from tests.explore.templates import NEW, OLD, bootstrap_arguments, entries
+from tests.support.paths import REPOSITORY
 
-DATA = Path(__file__).parents[5] / "data/upgrade"
+DATA = REPOSITORY / "tests/data/upgrade"
 BAD = {"etcd": ComponentSettings(extra_args={"log-level": "bad"})}
 PLANES = ("cp1", "cp2", "cp3")
 STEP = "v1.35.9"
