@@ -101,7 +101,7 @@ BENCHMARKS = (
         "dead-host",
         (
             Row(
-                "DNS and Services fail, for the worst host that leads nothing",
+                "DNS and Services fail, for the worst follower or worker",
                 Figure("gap_s", " s"),
                 Figure("peer_gap_s", " s"),
             ),
@@ -112,7 +112,7 @@ BENCHMARKS = (
                 readme="How long Services fail after the leading control-plane host dies",
             ),
             Row(
-                "The `kubernetes` Service fails, for the worst host that leads nothing",
+                "The `kubernetes` Service fails, for the worst follower or worker",
                 Figure("follower_api_gap_s", " s"),
                 Figure("peer_follower_api_gap_s", " s"),
             ),
@@ -133,7 +133,7 @@ BENCHMARKS = (
                 "From power-on until a pod reads from PostgreSQL",
                 Figure("app_ours", " s"),
                 Figure("app_peer", " s"),
-                readme="Time from power-on of all hosts until a pod reads PostgreSQL",
+                readme="Time from power-on of three hosts until a pod reads PostgreSQL",
             ),
         ),
     ),
