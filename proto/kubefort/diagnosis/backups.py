@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 
 from kubefort import findings
-from kubefort.diagnosis.hosts import MAX_CLOCK_SKEW_S
 from kubefort.model.reports import fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview, SnapshotOverview
@@ -24,15 +23,7 @@ def problems(overview: Overview) -> Iterator[Finding]:
 
 def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
     """Return the verified etcd snapshot with the newest data, or None."""
-    verified = [snapshot for snapshot in overview.snapshots if snapshot.verified]
-    # A snapshot from the future was saved with a wrong clock, so it counts only if there is no other.
-    not_from_future = [snapshot for snapshot in verified if snapshot.created <= overview.time + MAX_CLOCK_SKEW_S]
-    candidates = not_from_future or verified
-    # If etcd has gone back to older data, `newer_snapshot` has the newest, even if others were saved later.
-    for snapshot in candidates:
-        if snapshot.name == overview.newer_snapshot:
-            return snapshot
-    return max(candidates, key=lambda snapshot: snapshot.created, default=None)
+    return overview.newest_snapshot
 
 
 def _should_have_snapshot(overview: Overview) -> bool:

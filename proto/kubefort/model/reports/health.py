@@ -25,6 +25,8 @@ CHECK_INTERVAL_S = 60.0
 MAX_RESULT_AGE_S = CHECK_INTERVAL_S + 10.0
 BUSY_GRACE_S = 60.0
 """On a busy host, timeouts are an error only after they have lasted this long without a single answer."""
+MAX_CLOCK_SKEW_S = 30.0
+"""The maximum clock skew, which is also the limit for a host that joins."""
 
 Life = Literal["alive", "gone", "unknown"]
 """The result of one host's probe of another."""

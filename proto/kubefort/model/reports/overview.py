@@ -7,7 +7,7 @@ from kubefort.model.hosts.spec import Stage
 from kubefort.model.hosts.status import CertificateState, NodeStatus
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.power_record import PowerRecord
-from kubefort.model.reports.health import ClusterHealth, Finding
+from kubefort.model.reports.health import MAX_CLOCK_SKEW_S, ClusterHealth, Finding
 from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.cluster import CONTROL_PLANE, CAName, Cluster, RunMode, StoreKind, Taint
 from kubefort.model.settings.power import PowerReading
@@ -263,6 +263,19 @@ class Overview(Document, frozen=True):
     def control_planes(self) -> tuple[HostOverview, ...]:
         """The control-plane hosts that have joined."""
         return tuple(host for host in self.known_hosts if host.role == CONTROL_PLANE and host.stage == "node")
+
+    @property
+    def newest_snapshot(self) -> SnapshotOverview | None:
+        """The verified etcd snapshot with the newest data, or None."""
+        verified = [snapshot for snapshot in self.snapshots if snapshot.verified]
+        # A snapshot from the future was saved with a wrong clock, so it counts only if there is no other.
+        not_from_future = [snapshot for snapshot in verified if snapshot.created <= self.time + MAX_CLOCK_SKEW_S]
+        candidates = not_from_future or verified
+        # If etcd has gone back to older data, `newer_snapshot` has the newest, even if others were saved later.
+        for snapshot in candidates:
+            if snapshot.name == self.newer_snapshot:
+                return snapshot
+        return max(candidates, key=lambda snapshot: snapshot.created, default=None)
 
     @property
     def running(self) -> list[OperationState]:
