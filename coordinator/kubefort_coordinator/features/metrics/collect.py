@@ -14,13 +14,10 @@ from pathlib import Path
 import kubefort
 from kubefort import findings
 from kubefort.diagnosis import vip
-from kubefort.diagnosis.backups import newest_snapshot
-from kubefort.diagnosis.cluster import diagnose
-from kubefort.diagnosis.host_rows import Row, row_of, with_hosts
 from kubefort.model.operations.operation import OperationState
-from kubefort.model.reports.fleet import ABSENCES, NO_HOSTS, STATES
-from kubefort.model.reports.health import ClusterHealth
-from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.reports.fleet import ABSENCES, STATES
+from kubefort.model.reports.health import Finding
+from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER, EtcdSnapshots
 from kubefort.system import file_status, paths
 from msgspec.structs import replace
@@ -28,17 +25,15 @@ from prometheus_client import ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.metrics_core import Metric as Family
 
-from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.api.access import short_name
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.daemon.server import Server
-from kubefort_coordinator.core.engine import controller, journal
+from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord
 from kubefort_coordinator.features.metrics import catalog, hosts
 from kubefort_coordinator.features.metrics.catalog import Metric, MetricSample
-from kubefort_coordinator.lifecycle.health.cluster import Background
-from kubefort_coordinator.lifecycle.health.connectivity import reporting as connectivity
+from kubefort_coordinator.lifecycle.health.survey import Survey
 
 BATCH = 100
 """Hosts that are rendered before the event loop runs other work."""
@@ -135,13 +130,12 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     page = Page()
     record = coordinator.records.cluster()
     page.add(catalog.APPLIED.sample(count, reason) for reason, count in coordinator.events.applied.items())
-    overviews_by_name, rows = await _add_hosts(page, coordinator, record)
+    survey = Survey(coordinator)
+    await _add_hosts(page, coordinator, record, survey)
     operations = await _add_operations(page, coordinator)
-    overview = fleet_view.without_hosts(coordinator, operations)
     await asyncio.sleep(0)
-    # This adds only the summary and the groups of the hosts: the query NO_HOSTS selects no host to list.
-    overview, _ = with_hosts(overview, rows, NO_HOSTS, lambda name: overviews_by_name[name])
-    page.add(_problem_samples(replace(overview, health=_background_health(coordinator))))
+    overview, problems = survey.conclude(operations)
+    page.add(_problem_samples(overview, problems))
     page.add([catalog.FLEET_CA_EXPIRY.sample(min(ca.not_after for ca in overview.fleet_cas))])
     if record is not None:
         await asyncio.sleep(0)
@@ -156,22 +150,11 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     return page.pieces()
 
 
-def _background_health(coordinator: Coordinator) -> ClusterHealth:
-    """Return the problems that the checks in the background have found. A scrape runs no check itself."""
-    pod_problems = connectivity.problems(connectivity.current(coordinator), coordinator.monotonic(), unchecked=False)
-    api_problems = coordinator.memory(Background).api_problems
-    return ClusterHealth((*api_problems, *pod_problems, *controller.problems(coordinator)))
-
-
-async def _add_hosts(
-    page: Page, coordinator: Coordinator, cluster: ClusterRecord | None
-) -> tuple[dict[str, HostOverview], list[Row]]:
-    """Add the samples of all hosts, a batch at a time. Return the hosts' overviews by name, and their rows."""
+async def _add_hosts(page: Page, coordinator: Coordinator, cluster: ClusterRecord | None, survey: Survey) -> None:
+    """Add the samples of all hosts, a batch at a time, and show each host to `survey`."""
     host_counts = _zero_host_counts()
     names = [record.name for record in coordinator.records.hosts()]
     bgp_peers = _bgp_peer_addresses(cluster)
-    overviews_by_name: dict[str, HostOverview] = {}
-    rows: list[Row] = []
     for start in range(0, len(names), BATCH):
         await asyncio.sleep(0)
         samples: list[MetricSample] = []
@@ -180,18 +163,13 @@ async def _add_hosts(
             record = coordinator.records.host(name)
             if record is None:  # removed during this scrape
                 continue
-            generation = coordinator.publisher.generation(name) if cluster else 0
-            host = fleet_view.describe(coordinator, cluster, record, now, generation=generation, modes={})
-            row = row_of(host, now, kubefort.__version__)
-            overviews_by_name[name] = host
-            rows.append(row)
-            host_counts[record.role, row.state] += 1
+            host, problems = survey.examine(record, now)
+            host_counts[record.role, host.state] += 1
             drift_repairs = coordinator.sessions.session(name).drift_repairs
-            samples += hosts.samples(host, row, record, drift_repairs=drift_repairs, versions=_VERSIONS, now=now)
+            samples += hosts.samples(host, problems, record, drift_repairs=drift_repairs, versions=_VERSIONS, now=now)
             samples += hosts.bgp_samples(host, bgp_peers)
         page.add(samples)
     page.add(catalog.HOSTS.sample(count, role, state) for (role, state), count in host_counts.items())
-    return overviews_by_name, rows
 
 
 def _zero_host_counts() -> Counter[tuple[str, str]]:
@@ -256,8 +234,8 @@ def _last_progress(state: OperationState) -> float:
     return max(times)
 
 
-def _problem_samples(overview: Overview) -> Iterator[MetricSample]:
-    distinct_problems = dict.fromkeys((finding.reason, finding.severity) for finding in diagnose(overview, advice=True))
+def _problem_samples(overview: Overview, problems: Iterable[Finding]) -> Iterator[MetricSample]:
+    distinct_problems = dict.fromkeys((finding.reason, finding.severity) for finding in problems)
     for reason, severity in distinct_problems:
         yield catalog.PROBLEM.sample(1, reason, severity)
     failed_kinds = {operation.kind for operation in overview.failed}
@@ -288,7 +266,7 @@ def _service_address_samples(coordinator: Coordinator, overview: Overview) -> It
 
 def _recovery_samples(overview: Overview, settings: EtcdSnapshots) -> Iterator[MetricSample]:
     """Yield the times of the newest snapshot, upload and backup. Each is 0 if there is none."""
-    newest = newest_snapshot(overview)
+    newest = overview.newest_snapshot
     yield catalog.SNAPSHOT.sample(newest.created if newest else 0)
     yield catalog.SNAPSHOT_INTERVAL.sample(settings.interval_hours * 3600)
     if settings.s3 is not None:

@@ -1,14 +1,13 @@
 """The samples of one host. A healthy worker has six, and nothing that a host reports can add series without limit."""
 
 import re
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 import kubefort
 from kubefort import findings
-from kubefort.diagnosis.groups import group_reason
-from kubefort.diagnosis.host_rows import Row
 from kubefort.kubeadm.names import BALANCERS, CONTROL_PLANE_COMPONENTS
 from kubefort.model.hosts.status import NodeStatus
+from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview
 from kubefort.model.settings.cluster import CONTROL_PLANE
 
@@ -37,6 +36,7 @@ _LABELLED_CHECKS = frozenset(
         findings.CONTAINERD_CONFIG.id,
     }
 )
+_LABELLED_AS = {findings.UNKNOWN_FINDING.id: findings.HOST_CHECK_FAILED.id}
 _DNS_CHECKS = frozenset({findings.DNS_TIMEOUT.id, findings.DNS_FAILED.id})
 """Whether these are errors depends on the state of CoreDNS, which a scrape does not read."""
 
@@ -58,7 +58,13 @@ class Versions:
 
 
 def samples(
-    host: HostOverview, row: Row, record: HostRecord, *, drift_repairs: int, versions: Versions, now: float
+    host: HostOverview,
+    problems: Iterable[Finding],
+    record: HostRecord,
+    *,
+    drift_repairs: int,
+    versions: Versions,
+    now: float,
 ) -> Iterator[MetricSample]:
     """Yield the samples of a host. The last report of a disconnected host counts only for version and certificates.
 
@@ -79,7 +85,7 @@ def samples(
     if host.connected:
         if status is not None:
             yield from _status_samples(host, status)
-        for reason in sorted(_error_reasons(row, record)):
+        for reason in sorted(_error_reasons(problems, status, record)):
             yield catalog.ERROR.sample(1, host.name, reason)
     elif host.last_seen:
         yield catalog.LAST_SEEN.sample(host.last_seen, host.name)
@@ -107,11 +113,11 @@ def bgp_samples(host: HostOverview, peers: Container[str]) -> Iterator[MetricSam
             yield catalog.BFD_SESSION.sample(session.bfd != "down", host.name, peer)
 
 
-def _error_reasons(row: Row, record: HostRecord) -> set[str]:
+def _error_reasons(problems: Iterable[Finding], status: NodeStatus | None, record: HostRecord) -> set[str]:
     """Return the reasons for which `kfctl status` reports an error for the host, unless another metric shows them."""
-    reasons: set[str] = {group_reason(finding) for finding in row.findings if finding.severity == "error"}
-    if record.joined:
-        for check in row.checks or ():
+    reasons = {_LABELLED_AS.get(finding.reason, finding.reason) for finding in problems if finding.severity == "error"}
+    if record.joined and status is not None:
+        for check in status.checks or ():
             if check.severity == "error" and check.name not in _DNS_CHECKS:
                 reasons.add(check.name if check.name in _LABELLED_CHECKS else OTHER)
     return reasons - _HAVE_OTHER_METRICS
