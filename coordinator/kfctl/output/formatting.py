@@ -36,6 +36,14 @@ def elapsed(phase: PhaseState) -> str:
     return f"{max(0.0, end - phase.started):.0f}s"
 
 
+def closing_note(phase: PhaseState) -> str:
+    """Format what a finished phase has to tell the operator, as indented lines of their own.
+
+    The text gets no capital and no full stop, because it may begin with a host's name, or end with a flag to copy.
+    """
+    return "  Note: " + phase.warnings.replace("\n", "\n  ")
+
+
 def clock(seconds: float) -> str:
     """Format a Unix timestamp as local date and time."""
     return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(seconds))

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from kfctl.cli import contexts
-from kfctl.output.formatting import elapsed
+from kfctl.output.formatting import closing_note, elapsed
 
 _SYMBOLS = {"pending": ("·", "dim"), "running": ("▶", "cyan"), "done": ("✔", "green"), "failed": ("✘", "red")}
 
@@ -33,7 +33,7 @@ class Live:
             return
         with contexts.using(self._config):  # Rich redraws in a thread of its own
             table = _table(summarized(self._operation), console.height)
-            warnings = [_highlighted(phase.warnings) for phase in self._operation.phases if phase.warnings]
+            warnings = [_highlighted(closing_note(phase)) for phase in self._operation.phases if phase.warnings]
         yield table
         yield from warnings
 

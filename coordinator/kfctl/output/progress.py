@@ -15,7 +15,7 @@ from kubefort.model.text import printable_lines
 from kubefort.system.retry import backoff
 
 from kfctl.cli.options import Output
-from kfctl.output.formatting import elapsed, with_defaults
+from kfctl.output.formatting import closing_note, elapsed, with_defaults
 lazy from kfctl.output.live_table import Live
 
 
@@ -74,7 +74,7 @@ def _describe_phase(phase: PhaseState) -> str:
         progress = phase.status
     line = f"{phase.title} ... {progress}"
     if phase.warnings:
-        line += f", with {phase.warnings}"
+        line += f"\n{closing_note(phase)}"
     return line
 
 

@@ -95,12 +95,18 @@ def test_lines_print_each_change_once(capsys: pytest.CaptureFixture[str], monkey
     ]
 
 
-def test_warnings_are_printed_below_their_phase(capsys: pytest.CaptureFixture[str]) -> None:
-    warnings = "1 warning:\n  w1: [Swap] /dev/sda2 is in use"
+@pytest.mark.parametrize(
+    ("warnings", "expected"),
+    [
+        ("keep this flag: --ca-cert-hash sha256:1f", ["  Note: keep this flag: --ca-cert-hash sha256:1f"]),
+        ("1 warning:\n  w1: [Swap] sda2 is in use", ["  Note: 1 warning:", "    w1: [Swap] sda2 is in use"]),
+    ],
+)
+def test_a_note_is_printed_below_its_phase(capsys: pytest.CaptureFixture[str], warnings, expected) -> None:
     Lines().state(operation(phases=(PhaseState("check", "Check w1", "done", warnings=warnings),)))
-    first, second = capsys.readouterr().out.splitlines()
-    assert first.endswith("Check w1 ... done, with 1 warning:")
-    assert second == "  w1: [Swap] /dev/sda2 is in use"
+    first, *below = capsys.readouterr().out.splitlines()
+    assert first.endswith("Check w1 ... done")
+    assert below == expected
 
 
 def test_lines_distinguish_phases_with_same_name(capsys: pytest.CaptureFixture[str]) -> None:
@@ -136,7 +142,7 @@ def test_live_table_shows_what_the_phase_waits_for() -> None:
     assert "Join w1 (op-1)" in text
     assert "Prepare w1" in text
     assert "waiting for w1 to import images" in text
-    assert "1 warning:\n  w1: [Swap] /dev/sda2 is in use" in text
+    assert "Note: 1 warning:\n    w1: [Swap] /dev/sda2 is in use" in text
 
 
 def test_live_table_collapses_finished_phases_on_short_terminal() -> None:
