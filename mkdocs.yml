@@ -97,6 +97,7 @@ nav:
       - recovery/index.md
       - Restore a cluster: recovery/restore.md
       - One host or etcd member lost: recovery/host-lost.md
+      - Deleted objects: recovery/deleted-objects.md
       - etcd has unexpected data: recovery/unexpected-data.md
       - etcd is full: recovery/etcd-full.md
       - A disk is full: recovery/disk-full.md

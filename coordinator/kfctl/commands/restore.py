@@ -146,8 +146,9 @@ def command(
     """Find out what the cluster has lost, and restore it.
 
     Run this command as root on a surviving control-plane host or, if there is none, on a new host. Before each step, it
-    prints what it found, what it will do and what that loses, and asks you to confirm. If nothing is lost, it changes
-    nothing. If it fails or is interrupted, run it again to continue.
+    prints what it found, what it will do and what that loses, and asks you to confirm. If the control plane needs no
+    restore, it changes nothing. If it fails or is interrupted, run it again to continue. It cannot tell whether
+    Kubernetes objects were deleted; to get those back, name a snapshot.
 
     \b
     What is lost               What the command does

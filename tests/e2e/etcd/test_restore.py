@@ -57,7 +57,7 @@ def test_snapshot_is_verified_and_stored_on_every_control_plane_host(operator: O
 
 
 def test_restore_refuses_healthy_etcd(operator: Operator) -> None:
-    assert "Nothing is lost" in operator.kfctl("restore", "--yes")
+    assert "needs no restore" in operator.kfctl("restore", "--yes")
     code, output = operator.first.run_coded("kfctl", "restore", f"--snapshot={SNAPSHOT}", "--yes", check=False)
     assert (code, "still has quorum" in output) == (1, True), output
     checks.cluster_works(operator)

@@ -96,6 +96,24 @@ def restored_from(cluster):
     return {spec.etcd.restore.snapshot for spec in cluster.host("cp2").specs if spec.etcd and spec.etcd.restore}
 
 
+def test_a_dry_run_points_to_snapshots_for_deleted_objects_and_names_the_cost(cluster, root):
+    def dry_run(*words):
+        result = cluster.kfctl_on("coordinator", "restore", *words, "--dry-run", replaced=root.replaced)
+        assert result.exit_code == 0, result.output
+        return result.stdout
+
+    advice = dry_run()
+    assert "Nothing is lost" not in advice
+    assert "`kfctl etcd snapshot list`" in advice
+    assert "undoes every later change in all namespaces" in advice
+    (flags,) = re.findall("`kfctl restore (.+)`", advice)
+    assert "Restore etcd from the snapshot good" in dry_run(*flags.replace("NAME", "good").split())
+
+    for snapshot in cluster.json("etcd snapshot list"):
+        assert cluster.kfctl(f"etcd snapshot delete {snapshot['name']} --yes").exit_code == 0
+    assert "`kfctl etcd snapshot add FILE NAME`" in dry_run()
+
+
 def test_only_named_hosts_are_lost_and_the_survivor_is_preferred(cluster, root):
     assert root.restore("--yes") == (0, [])
     lose_majority(cluster)

@@ -319,16 +319,18 @@ class RestoreCommand:
         actions = [step.action for step in self._done_steps]
         if actions:
             summary = "The restore is complete."
-        elif facts.silent or facts.with_data("lost", "disk-missing"):
-            summary = "Nothing needs a restore, and nothing was changed."
         else:
-            summary = "Nothing is lost, and nothing was changed."
+            summary = "The control plane needs no restore, and nothing was changed."
         if not actions and self.request.backup:
             summary += " The backup was not used."
         next_steps = list(_next_steps(facts, self.request, has_changed=bool(actions)))
         if next_steps:
             summary += " Next:"
-        text = "\n".join((_section("Found:", found_lines), _section(summary, next_steps)))
+        sections = [_section("Found:", found_lines), _section(summary, next_steps)]
+        if not actions:
+            heading = "This command cannot tell whether Kubernetes objects were deleted. To get some back:"
+            sections.append(_section(heading, list(_ways_to_undo_a_deletion(facts))))
+        text = "\n".join(sections)
         status = "restored" if actions else "unchanged"
         reporter(self.output).result(text, status=status, actions=actions, found=found_lines)
 
@@ -357,6 +359,21 @@ def _next_steps(facts: FactsFromCoordinator, request: RestoreChoices, *, has_cha
         yield "check the cluster with `kfctl doctor`"
     if has_changed:
         yield "save a new backup with `kfctl backup FILE`"
+
+
+def _ways_to_undo_a_deletion(facts: FactsFromCoordinator) -> Iterator[str]:
+    yield "apply their manifests again, which changes nothing else"
+    if facts.external_etcd:
+        yield "or return the external etcd to a snapshot from before the deletion, with its own tools"
+    else:
+        # The command names no snapshot, because the newest one may be from after the deletion.
+        if facts.snapshots:
+            yield "or choose a snapshot from before the deletion in `kfctl etcd snapshot list`,"
+        else:
+            yield "or, as the cluster has no snapshot, import one or a backup with `kfctl etcd snapshot add FILE NAME`,"
+        yield "and run `kfctl restore --snapshot NAME --discard-current-data`"
+    yield "returning to a snapshot undoes every later change in all namespaces, and stops the Kubernetes API meanwhile"
+    yield "no snapshot has the data in persistent volumes"
 
 
 def _section(heading: str, lines: Sequence[str]) -> str:
