@@ -44,6 +44,7 @@ from kubefort_agent.core.link.coordinator_address import AgentConfig
 from kubefort_agent.core.link.pace import SavedPace
 from kubefort_agent.core.reconcile.ledger import file_type
 from kubefort_agent.desired import DESIRED
+from kubefort_agent.features.reboot.boot_event import LastBoot
 from kubefort_agent.features.shutdown import pod_stop
 from kubefort_agent.system import config_edits
 from kubefort_agent.system.loaded_files import LoadedFile
@@ -116,6 +117,7 @@ DOCUMENTS: dict[str, Any] = {
     "files/disk-record": disks.DirectoryRecord,
     "files/agent-shutdown": Countdown,
     "files/agent-shutdown-pods": dict[str, pod_stop.StopOrder],
+    "files/agent-boot": LastBoot,
     "files/agent-pace": SavedPace,
     "files/agent-loaded": dict[str, LoadedFile],
     "files/agent-routes": RouteTable,

@@ -32,6 +32,7 @@ from kubefort_agent.features.health.host_health import HealthWatcher
 from kubefort_agent.features.logs import streaming
 from kubefort_agent.features.power import signs_of_life
 from kubefort_agent.features.preflight import answers as preflight_answers
+from kubefort_agent.features.reboot.boot_event import BootWatcher
 from kubefort_agent.features.registry import WATCHERS
 from kubefort_agent.features.shutdown.cluster_shutdown import ClusterShutdown
 from kubefort_agent.system import Host
@@ -197,11 +198,12 @@ class Agent:
         notify("STOPPING=1")
         for task in local_tasks:
             task.cancel()
+        stop_recorded = asyncio.ensure_future(self.watchers[BootWatcher].stop())
         # Do not announce a shutdown of the whole cluster: an announced host is not powered on again with the rest.
         if not self._shutdown.has_begun:
             await self._client.announce_shutdown()
         link_task.cancel()  # last, because the announcement needs the link
-        await asyncio.wait(tasks, timeout=STOP_TIMEOUT_S)
+        await asyncio.wait([*tasks, stop_recorded], timeout=STOP_TIMEOUT_S)
         address_watch.close()
         for task in ended_tasks:
             task.result()  # raises the task's error, if any

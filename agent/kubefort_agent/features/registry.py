@@ -17,6 +17,7 @@ from kubefort_agent.features.health.kept_data import KeptDataWatcher
 from kubefort_agent.features.health.owner_settings import SettingsWatcher
 from kubefort_agent.features.health.runtime_versions import RuntimeWatcher
 from kubefort_agent.features.health.unit_files import UnitFileWatcher
+from kubefort_agent.features.reboot.boot_event import BootWatcher
 from kubefort_agent.features.reboot.required import RebootWatcher
 from kubefort_agent.features.service_addresses.address_status import ServiceAddressWatcher
 from kubefort_agent.features.service_addresses.forwarding import ForwardingWatcher
@@ -41,6 +42,7 @@ WATCHERS: tuple[type[HostWatcher], ...] = (
     UnitFileWatcher,
     RuntimeWatcher,
     RebootWatcher,
+    BootWatcher,
     VipWatcher,
     ServiceAddressWatcher,
     ForwardingWatcher,

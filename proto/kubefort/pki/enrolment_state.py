@@ -33,6 +33,8 @@ def clear_enrolment(root: Path = Path("/")) -> None:
     files.remove(under_root(paths.ROUTES))
     files.remove(under_root(paths.ROUTED_NEIGHBORS))
     files.remove(under_root(paths.PACE))
+    files.remove(under_root(paths.LAST_BOOT))
+    files.remove(under_root(paths.AGENT_RUNNING))
     try:
         files.write(under_root(paths.AGENT_CONFIG), under_root(paths.AGENT_CONFIG_DEFAULT).read_bytes())
     except FileNotFoundError:

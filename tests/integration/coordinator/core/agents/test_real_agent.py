@@ -13,11 +13,14 @@ from kubefort.system.retry import within
 from kubefort_agent.agent import Agent
 from kubefort_agent.core.link import identity as agent_identity
 from kubefort_agent.core.link.identity import RENEW_BELOW, lifetime_remaining
+from kubefort_agent.features.reboot.boot_event import BootWatcher
 from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 from kubefort_coordinator.lifecycle.reset.phases import DeleteHost
 
-from tests.support.coordinator.agent import NOTHING, install, no_checks
+from tests.support.coordinator.agent import NOTHING, install, no_checks, started
 from tests.support.coordinator.loopback import LONG, Loopback
+
+BOOT_ID = "proc/sys/kernel/random/boot_id"
 
 
 async def joined(loopback: Loopback, root: Path) -> Agent:
@@ -37,6 +40,7 @@ def replace_certificate(loopback: Loopback, place: Path, lifetime: datetime.time
 async def test_agent_of_reset_host_deletes_its_credentials_and_exits(loopback: Loopback, tmp_path: Path) -> None:
     root = tmp_path / "root"
     files.write(root / "usr/share/kubefort/agent.yaml", "# as installed\n")
+    files.write(root / BOOT_ID, "first")
     agent, coordinator = await joined(loopback, root), loopback.coordinator
     running = asyncio.create_task(agent.run())
     await loopback.until(lambda: not_converged(coordinator, "w-1") is None)
@@ -47,8 +51,27 @@ async def test_agent_of_reset_host_deletes_its_credentials_and_exits(loopback: L
     await DeleteHost("w-1").run(coordinator)
     await asyncio.wait_for(running, LONG)
     remaining = sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
-    assert remaining == ["etc/kubefort/agent.yaml", "usr/share/kubefort/agent.yaml"]
+    assert remaining == ["etc/kubefort/agent.yaml", BOOT_ID, "usr/share/kubefort/agent.yaml"]
     assert (root / "etc/kubefort/agent.yaml").read_text() == "# as installed\n"
+
+
+async def test_a_reboot_is_one_event(loopback: Loopback, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def rebooting() -> str:
+        return "reboot"
+
+    def boots() -> list[str]:
+        return [event.message for _, event in loopback.coordinator.records.events() if event.reason == "Booted"]
+
+    monkeypatch.setattr("kubefort.system.shutdown.under_way", rebooting)
+    await install(loopback, tmp_path, "w-1", "worker")
+    for boot_id, count in (("first", 0), ("second", 1), ("second", 1), ("third", 2)):
+        files.write(tmp_path / BOOT_ID, boot_id)
+        agent = Agent(NOTHING, no_checks, tmp_path)
+        async with started(agent):
+            while not agent.watchers[BootWatcher]._has_started:
+                await asyncio.sleep(0.01)
+            await loopback.until(lambda count=count: len(boots()) >= count)
+    assert boots() == ["the host booted after a clean shutdown"] * 2
 
 
 async def test_agent_renews_its_certificate_before_expiry(loopback: Loopback, tmp_path: Path) -> None:
