@@ -106,7 +106,7 @@ async def upgrade(tab: Tab, operator: Operator) -> None:
     assert "upgrade-nodes" in [cells[0] for cells in await tab.rows("Time by step")]
     await tab.page.keyboard.press("1")
     assert {cells[4] for cells in await tab.rows("Hosts")} == {CURRENT}
-    assert [cells[2] for cells in await tab.rows("Snapshots")][:1] == ["Verified"]
+    assert [cells[1] for cells in await tab.rows("Snapshots")][:1] == ["Verified"]
     await screenshot(tab, "6-upgraded")
     await tab.page.emulate_media(color_scheme="dark")
     await screenshot(tab, "7-dark")

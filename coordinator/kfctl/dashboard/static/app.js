@@ -2,7 +2,7 @@
 
 import { render } from "./vendor/preact.mjs";
 import { Icon, Meter, Note, Status, age, capital, clock, count, html, number, took } from "./parts.js";
-import { href, saved, start, store } from "./store.js";
+import { href, isOverdue, saved, start, store } from "./store.js";
 import { VIEWS } from "./views.js";
 
 const TABS = [...VIEWS].filter(([, view]) => view.tab);
@@ -30,10 +30,14 @@ function verdict() {
     return { kind: "denied", tone: "idle", title: "This browser has no session", text };
   }
   const updated = data?.cluster && store.received / 1000 - data.connection.age;
-  const since = updated ? `The data below is from ${clock(updated)}, ${age(Date.now() / 1000 - updated)} ago.` : "";
+  const since = updated ? `Data from ${clock(updated).slice(11)}, ${age(Date.now() / 1000 - updated)} ago` : "";
   if (link === "closed") {
     const text = "Check that the command, and any SSH port forward, is still running.";
     return { kind: "closed", tone: "bad", title: "kfctl dashboard does not respond", text, since };
+  }
+  if (isOverdue()) {
+    const text = "If this lasts, check that the command is not suspended, and that any SSH port forward works.";
+    return { kind: "overdue", tone: "warn", title: "Waiting for kfctl dashboard", text, since };
   }
   if (!data || data.connection.state === "loading") return { kind: "loading", tone: "busy", title: "Connecting to the coordinator…" };
   const { state, message, hint } = data.connection;
@@ -80,12 +84,13 @@ function Page({ headline }) {
   const stale = Boolean(headline.since);
   return html`
     <button class="skip" onClick=${() => document.querySelector("main").focus()}>Skip to content</button>
+    ${stale && html`<p class="stale-mark"><${Status} word="Stale" tone="warn" /> <span>${headline.since}</span></p>`}
     <header class="top">
       <span class="brand"><img src="/icon.svg" alt="" />Kubefort</span>
       <nav aria-label="Views">${TABS.map(([name, { tab }], at) => html`
         <a href=${href(name)} aria-current=${name === current ? "page" : null} aria-keyshortcuts=${at + 1}>${tab}</a>`)}
       </nav>
-      ${cluster && html`<${Status} word=${stale ? "Stale" : "Live"} tone=${stale ? "warn" : "good"} />`}
+      ${cluster && !stale && html`<${Status} word="Live" tone="good" />`}
       <button onClick=${nextTheme} aria-keyshortcuts="t">Theme: ${theme}</button>
     </header>
     <div class="page">
@@ -93,7 +98,6 @@ function Page({ headline }) {
         <${Icon} tone=${headline.tone} />
         <div>
           <h1 aria-live="polite">${headline.title}</h1>
-          ${stale && html`<p><b>${headline.since}</b></p>`}
           <p>${withCode(headline.text)}</p>
           ${headline.hint && html`<p>${withCode(capital(headline.hint))}</p>`}
         </div>

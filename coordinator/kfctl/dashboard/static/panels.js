@@ -50,9 +50,9 @@ function Holder({ address: { holders, uncertain, bgp } }) {
 
 export function AddressTable({ addresses, brief, empty = "The cluster has no virtual IP and no Service addresses." }) {
   const columns = [
-    ["Address", (each) => each.address, "tight"],
-    ["Used by", (each) => each.service],
+    ["Address", (each) => each.address, "name"],
     ["Held by", (each) => html`<${Holder} address=${each} />`],
+    ["Used by", (each) => each.service],
     ["Backups", (each) => html`<${Hosts} names=${each.backups} />`],
     ["Draining", (each) => html`<${Hosts} names=${each.draining} />`, "optional"],
   ];
@@ -67,7 +67,7 @@ export function Bgp({ bgp, connected }) {
     return html`<${Status} word=${word} tone=${tone} />`;
   };
   const columns = [
-    ["Peer", (each) => each.peer, "tight"],
+    ["Peer", (each) => each.peer, "name"],
     ["Status", state],
     ["Since", (each) => html`<${Ago} time=${each.since} />`, "tight optional"],
     ["Peer AS", (each) => each.peerAs, "tight"],
@@ -112,8 +112,8 @@ export function Etcd({ etcd, more }) {
 export function Snapshots({ snapshots, backup, more }) {
   const columns = [
     ["Snapshot", (each) => each.name, "name"],
-    ["Saved", (each) => html`<${Ago} time=${each.created} />`, "tight"],
     ["Restore test", (each) => html`<${Status} word=${each.verified ? "Verified" : "Not verified"} tone=${each.verified ? "good" : "warn"} />`],
+    ["Saved", (each) => html`<${Ago} time=${each.created} />`, "tight"],
     ["Size", (each) => size(each.size), "number"],
     ["Kubernetes", (each) => each.kubernetesVersion],
     ["Revision", (each) => number(each.revision), "number optional"],
@@ -135,8 +135,8 @@ function Remaining({ until, warnAfter }) {
 export function CertificateTable({ certificates, brief }) {
   const columns = [
     ["Certificate", (each) => each.name, "name"],
-    ["Host", (each) => html`<${Host} name=${each.host} />`],
     ["Validity", (each) => html`<${Remaining} until=${each.notAfter} warnAfter=${each.warnAfter} />`],
+    ["Host", (each) => html`<${Host} name=${each.host} />`, "name"],
     ["Expires", (each) => clock(each.notAfter).slice(0, brief ? 10 : 16), "tight"],
     ["Issuer", (each) => each.issuer, "optional"],
     ["Served", (each) => each.served, "optional"],
@@ -152,9 +152,9 @@ export function EventTable({ events: { rows, error }, empty = "No events yet." }
     ? html`<span class="status warn"><${Icon} tone=${toneOf(each.kind)} /><span class="unseen">Warning: </span>${each.reason}</span>`
     : each.reason);
   const columns = [
-    ["Time", (each) => html`<${Ago} time=${each.time} />`, "tight"],
     ["Host", (each) => html`<${Host} name=${each.host} />`, "name"],
     ["Reason", reason, "tight"],
+    ["Time", (each) => html`<${Ago} time=${each.time} />`, "tight"],
     ["Source", (each) => each.source, "muted tight optional"],
     ["Message", message, "wide"],
   ];

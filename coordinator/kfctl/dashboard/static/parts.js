@@ -33,7 +33,7 @@ export function size(bytes) {
 
 // The Swedish locale writes local time as 2026-12-26 21:30:00.
 export const clock = (seconds) => new Date(seconds * 1000).toLocaleString("sv-SE");
-export const now = () => store.data.cluster.time;
+export const now = () => store.data.cluster.time + Math.max(0, Date.now() - store.received) / 1000;
 export const Ago = ({ time }) => (time ? html`<time title=${clock(time)}>${age(now() - time)} ago</time>` : "never");
 
 // Each tone has a shape of its own, and always comes with a word.
@@ -79,7 +79,7 @@ export function Table({ columns, rows, rowKey, empty }) {
   return html`<div class="scroll"><table>
     <thead><tr>${columns.map(([name, , kind]) => html`<th scope="col" class=${kind}>${name}</th>`)}</tr></thead>
     <tbody>${rows.map((row, at) => html`<tr key=${rowKey?.(row) ?? at}>
-      ${columns.map(([, cell, kind]) => html`<td class=${kind}>${cell(row)}</td>`)}
+      ${columns.map(([, cell, kind]) => html`<td class=${kind}>${kind === "name" ? html`<div>${cell(row)}</div>` : cell(row)}</td>`)}
     </tr>`)}</tbody>
   </table></div>`;
 }

@@ -1,11 +1,17 @@
 // The page's state: the view in the URL fragment, the session, and the last answer of `kfctl dashboard`.
 
 const POLL_MS = 2000;
+const ANSWER_MS = 3000; // kfctl answers within this time even if the coordinator hangs
+const TICK_MS = 500;
 const TYPING_MS = 250;
 const TIMEOUT_MS = 10000;
 
 // link: "open", "closed" (kfctl does not answer) or "denied" (no session). dataFor: the fragment that `data` answers.
 export const store = { view: "overview", params: {}, data: null, dataFor: "", received: 0, link: "open", draw() {} };
+
+// Return whether the next answer is overdue: the tab was hidden, the machine slept, or kfctl hangs.
+// It takes no failed request to know that. The clock may have been set back.
+export const isOverdue = () => store.data !== null && Math.abs(Date.now() - store.received) > POLL_MS + ANSWER_MS;
 
 let secret = "";
 let timer = 0;
@@ -46,13 +52,18 @@ function schedule(delay) {
 async function poll() {
   const request = ++latest;
   const asked = href(store.view, store.params);
+  const due = Date.now() + ANSWER_MS;
   let changes;
   try {
     const query = new URLSearchParams({ ...store.params, view: store.view });
     const response = await get(`/api/state?${query}`, (secret = saved("session") || secret));
     if (response.status === 401) changes = { link: "denied", data: null };
     else if (!response.ok) changes = { link: "closed" };
-    else changes = { link: "open", data: await response.json(), dataFor: asked, received: Date.now() };
+    else {
+      const data = await response.json();
+      // A late answer may have waited in a frozen tab or a stalled connection, so it counts as old.
+      changes = { link: "open", data, dataFor: asked, received: Math.min(Date.now(), due) };
+    }
   } catch {
     changes = { link: "closed" };
   }
@@ -82,6 +93,10 @@ export function start(draw) {
   store.draw = draw;
   addEventListener("hashchange", navigate);
   addEventListener("storage", () => schedule(0));
-  document.addEventListener("visibilitychange", () => (document.hidden ? draw() : schedule(0)));
+  document.addEventListener("visibilitychange", () => {
+    draw();
+    if (!document.hidden) schedule(0);
+  });
+  setInterval(() => isOverdue() && !document.hidden && draw(), TICK_MS);
   navigate();
 }

@@ -29,7 +29,7 @@ function Row({ row, from, to, color }) {
     width: percent(Math.min(to, started + seconds) - Math.max(from, started), to - from),
   });
   const columns = [
-    ["Phase", (each) => html`<i class="swatch ${color(each.name)}" />${each.title}`],
+    ["Phase", (each) => html`<i class="swatch ${color(each.name)}" />${each.title}`, "phase"],
     ["Status", (each) => html`<${Status} word=${each.status} />`],
     ["Started", (each) => (each.started ? clock(each.started).slice(11) : "–"), "tight"],
     ["Duration", (each) => (each.started ? took(each.seconds) : "–"), "number"],

@@ -8,7 +8,7 @@ import { href, store } from "./store.js";
 import { OperationTable, Timeline } from "./timeline.js";
 
 const RUN_MODES = [["static-pod", "Static pod"], ["systemd", "systemd"], ["docker", "Docker"]];
-const STATES = ["Ready", "NotReady", "Unreachable", "HeldOff", "Fenced", "Off", "Rebooting", "Converging", "Paused", "Unknown"];
+const STATES = ["Ready", "NotReady", "Unreachable", "HeldOff", "Fenced", "Off", "Rebooting", "Converging", "NotJoined", "Paused", "Unknown"];
 const tally = (pairs) => pairs.map(([name, hosts]) => `${name || "unknown"} on ${count(hosts, "host")}`).join(", ");
 const Tools = ({ page, children }) => html`<div class="tools">${children}${page && html`<${Pager} page=${page} />`}</div>`;
 

@@ -13,12 +13,14 @@ import pytest
 from kfctl.api import credentials
 from kfctl.dashboard import server, source
 from kfctl.dashboard.guard import Sessions
+from kubefort.errors import Refused
 from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus, Condition, Event
 from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
+from kubefort.model.reports.overview import ServiceAddressOverview
 from kubefort.model.settings.cluster import Cluster, VirtualIP
 from msgspec.structs import replace
-from playwright.async_api import Browser, expect
+from playwright.async_api import Browser, Route, expect
 
 from tests.support.coordinator import loopback, records
 from tests.support.kfctl.dashboard import NOW, PLANES, Fleet, Tab, chromium, healthy_fleet, member
@@ -26,6 +28,7 @@ from tests.support.paths import REPOSITORY
 
 HOSTILE = "<img src=//evil.test/x onerror=alert(1)></td><script>alert(1)</script>\"'${1}\u202e\x1b[2J"
 SHOWN = HOSTILE.replace("\u202e", "\\u202e").replace("\x1b", "\\x1b")
+PHONE = {"width": 360, "height": 640}
 VIEWS = {
     "1": "Hosts",
     "2": "Hosts",
@@ -73,6 +76,112 @@ async def dashboard(browser: Browser, fleet: Fleet) -> AsyncIterator[tuple[Tab, 
 
 async def screenshot(tab: Tab, name: str) -> None:
     await tab.page.screenshot(path=REPOSITORY / "build/dashboard" / f"example-{name}.png")
+
+
+async def set_hidden(tab: Tab, *, hidden: bool) -> list[str]:
+    """Hide or show the tab, which headless Chromium never does. Return the verdict and the marks of the next frame."""
+    return await tab.page.evaluate(
+        """hidden => {
+          Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
+          document.dispatchEvent(new Event("visibilitychange"));
+          const marks = [...document.querySelectorAll(".top .status, .stale-mark .status")];
+          return [document.querySelector(".verdict").dataset.verdict, ...marks.map((mark) => mark.textContent)];
+        }""",
+        hidden,
+    )
+
+
+async def assert_stale_at_the_bottom_of_a_phone(tab: Tab, name: str) -> None:
+    await tab.page.set_viewport_size(PHONE)
+    await tab.page.locator("footer").scroll_into_view_if_needed()
+    await expect(tab.page.locator(".verdict")).not_to_be_in_viewport(timeout=60_000)
+    await expect(tab.page.locator(".stale-mark")).to_be_in_viewport(ratio=1, timeout=60_000)
+    assert await tab.page.locator(".top .status, .states").count() == 0
+    await screenshot(tab, name)
+
+
+async def test_the_page_is_stale_before_a_request_to_a_frozen_kfctl_fails(browser: Browser) -> None:
+    async with dashboard(browser, healthy_fleet(5)) as (tab, _):
+        page, held = tab.page, asyncio.Queue[Route]()
+
+        def hold(route: Route) -> None:
+            held.put_nowait(route)
+
+        await page.clock.set_fixed_time(NOW)  # timers still run
+        await page.reload()
+        await tab.verdict("healthy")
+        # Without a timeout, only the age of its data can make the page stale.
+        await page.evaluate("() => { AbortSignal.timeout = () => undefined; }")
+        await page.route("**/api/state?*", hold)
+        request = await held.get()
+
+        assert await set_hidden(tab, hidden=True) == ["healthy", "Live"]
+        await page.clock.set_fixed_time(NOW + 60)
+        assert await set_hidden(tab, hidden=False) == ["overdue", "Stale"]
+        await request.abort()
+        await (await held.get()).continue_()
+        await tab.verdict("healthy")
+
+        # The same in a visible tab. An answer that has taken a minute does not make it live.
+        request = await held.get()
+        await page.clock.set_fixed_time(NOW + 66)
+        await tab.verdict("overdue")
+        await screenshot(tab, "frozen")
+        await page.clock.set_fixed_time(NOW + 120)
+        await request.continue_()
+        await held.get()
+        assert await page.locator("[data-verdict=overdue]").count() == 1
+        await assert_stale_at_the_bottom_of_a_phone(tab, "phone-frozen")
+
+
+async def test_the_page_is_stale_if_the_coordinator_hangs_or_refuses(browser: Browser) -> None:
+    fleet, woken = healthy_fleet(5), asyncio.Event()
+
+    async def hang_and_refuse(*_: object) -> None:
+        await woken.wait()
+        raise Refused("the operator alice was revoked")
+
+    async with dashboard(browser, fleet) as (tab, _):
+        await tab.verdict("healthy")
+        with patch.object(fleet, "overview", hang_and_refuse), patch.object(source, "TIMEOUT_S", 600.0):
+            await tab.verdict("slow")
+            await assert_stale_at_the_bottom_of_a_phone(tab, "phone-hung")
+            woken.set()
+            await tab.verdict("refused")
+            await assert_stale_at_the_bottom_of_a_phone(tab, "phone-refused")
+
+
+async def test_every_status_is_on_the_screen_of_a_phone(browser: Browser) -> None:
+    fleet, name = healthy_fleet(5), "worker-0017.rack-b.frankfurt.prod.example.com"
+    title = f"Upgrade the control plane of {name} to v1.34.3"
+    phase = PhaseState("upgrade", title, "failed", NOW - 5, NOW, host=name)
+    fleet.whole = replace(
+        fleet.whole,
+        hosts=(*fleet.whole.hosts, replace(member(name), connected=False)),
+        operations=(OperationState("upgrade-3", "upgrade", title, "failed", (phase,), NOW - 5, NOW),),
+        snapshots=(replace(fleet.whole.snapshots[0], name="before-upgrade-20261222T060000Z", verified=0.0),),
+        service_addresses=(ServiceAddressOverview("2001:db8:1234:5678:9abc::200", "ingress-system/public-gateway"),),
+    )
+    fleet.members = EtcdStatus((EtcdMember(name, name),))
+    fleet.history = (Event(NOW, name, "DriftRepaired", "a file was restored", "Warning", source="agent"),)
+    async with dashboard(browser, fleet) as (tab, url):
+        page = tab.page
+        await page.set_viewport_size(PHONE)
+        await tab.verdict("unhealthy")
+        views = {"overview": "Components", "operation?id=upgrade-3": "Timeline", "operations": "Operations"}
+        for view, panel in (views | {"hosts": "Hosts", "events": "Events"}).items():
+            await page.goto(f"{url.partition('#')[0]}#/{view}")
+            await tab.shows(f"main:has(section[aria-label={panel}]):has(td .status)")
+            cut_off = await page.locator("main").evaluate(
+                """main => {
+                  for (const lane of main.querySelectorAll(".lane")) lane.open = true;
+                  const right = (element) => element.getBoundingClientRect().right;
+                  const isCutOff = (status) => right(status) > right(status.closest(".scroll"));
+                  return [...main.querySelectorAll("td .status")].filter(isCutOff).map((each) => each.textContent);
+                }"""
+            )
+            await page.screenshot(path=REPOSITORY / f"build/dashboard/example-phone-{panel}.png", full_page=True)
+            assert cut_off == [], view
 
 
 async def test_hosts_show_their_pool_and_a_new_leader_is_named(browser: Browser) -> None:
