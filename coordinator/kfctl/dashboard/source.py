@@ -18,6 +18,7 @@ from kubefort.model.reports.overview import Overview
 from kubefort.system.retry import within
 
 from kfctl.api.client import Client, connect
+from kfctl.dashboard.events import surplus
 
 REFRESH_S = 2.0
 ETCD_S = 5.0
@@ -257,8 +258,9 @@ class DashboardSource:
             self._event_count += 1
             self.events.setdefault(event, self._event_count)
             if len(self.events) > MAX_EVENTS:
-                oldest = next(iter(self.events))
-                del self.events[oldest]
+                # Drop a tenth at once, because choosing them takes a pass over all events.
+                for dropped in surplus(list(self.events), keep=MAX_EVENTS * 9 // 10):
+                    del self.events[dropped]
 
 
 async def _with_timeout[T](seconds: float, client: Client, call: Awaitable[T]) -> T:

@@ -22,8 +22,9 @@ from msgspec.structs import replace
 from kfctl.api.client import UntrustedServer
 from kfctl.cli import hints
 from kfctl.dashboard import paging, rows, timeline
+from kfctl.dashboard.events import matching_events, suggested_hosts
 from kfctl.dashboard.paging import Data, Params
-from kfctl.dashboard.source import CachedAnswer, DashboardSource
+from kfctl.dashboard.source import IDLE_S, CachedAnswer, DashboardSource
 from kfctl.output.formatting import with_defaults
 
 STALE_S = 8.0
@@ -185,8 +186,9 @@ def _message(error: KubefortError | None) -> str:
 def _loading_state(answer: CachedAnswer[Any]) -> Data:
     """Tell the page whether a call has yet to answer, and its error ("" for none)."""
     error = _message(answer.error)
-    is_late = answer.running and time.time() - answer.started > STALE_S
-    if is_late and not error:
+    is_slow = time.time() - answer.started > STALE_S
+    is_from_before_a_pause = answer.value is not None and answer.age > IDLE_S  # as after a tab was hidden
+    if answer.running and (is_slow or is_from_before_a_pause) and not error:
         error = "waiting for the coordinator"
     return {"loading": answer.value is None and answer.error is None, "error": error}
 
@@ -375,16 +377,9 @@ async def _certificates(picture: Picture, params: Params) -> Data:
 
 
 async def _event_list(picture: Picture, params: Params) -> Data:
-    kind = params.get("kind")
-    reason = params.get("reason")
-    events = _newest_events(picture)
-    if kind:
-        events = [event for event in events if event.kind == kind]
-    if reason:
-        events = [event for event in events if event.reason == reason]
-    events = [event for event in events if paging.matches(params, event.host, event.reason, event.message)]
-    shown, page = paging.cut(events, paging.number(params))
-    return {"events": _events(picture, shown), "page": page}
+    newest = _newest_events(picture)
+    shown, page = paging.cut(matching_events(newest, params), paging.number(params))
+    return {"events": _events(picture, shown), "page": page, "hosts": suggested_hosts(newest, params)}
 
 
 _VIEWS: dict[str, Callable[[Picture, Params], Awaitable[Data]]] = {
