@@ -13,7 +13,6 @@ from kubefort_agent.system.host_paths import HostPaths
 from kubefort_agent.system.network.neighbors import Neighbors
 from kubefort_agent.system.network.route_file import RouteFile
 from kubefort_agent.system.network.routes import Routes
-from kubefort_agent.system.pki import PkiClient
 from kubefort_agent.system.runtimes.containerd import Containerd
 from kubefort_agent.system.systemd import Systemd
 
@@ -62,7 +61,6 @@ class Host(HostPaths):
     systemd: Systemd = field(default_factory=Systemd)
     containerd: Containerd = field(default_factory=Containerd)
     routes: Routes = field(default_factory=Routes)
-    pki: PkiClient = field(default_factory=PkiClient)
     check_cache: dict[str, object] = field(default_factory=dict)
     current_spec: Callable[[], NodeSpec | None] = field(default=lambda: None)
     event: Callable[[str, str, tuple[str, ...]], None] = field(default=lambda *_: None)

@@ -1,6 +1,6 @@
 """Keys, CSRs, CA certificate hashes, client certificates on disk, and the gRPC channels that use them.
 
-cryptography and grpc are imported inside functions to keep the memory use of an idle agent low.
+cryptography and grpc are imported lazily, so that a command that needs neither starts quickly.
 """
 
 import contextlib

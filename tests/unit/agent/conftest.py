@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 from kubefort_agent.system import Host
-from kubefort_agent.system.pki import PkiClient
 
 from tests.support.agent.binaries import FakeBinaries
 from tests.support.agent.commands import Ctr, Systemctl
@@ -32,18 +31,12 @@ def binaries(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, systemctl: Systemc
         yield fakes
 
 
-@pytest.fixture(scope="session")
-def pki() -> PkiClient:
-    """One child process serves all hosts. It keeps nothing between two requests."""
-    return PkiClient()
-
-
 @pytest.fixture
-def host(tmp_path: Path, binaries: FakeBinaries, pki: PkiClient) -> Host:
+def host(tmp_path: Path, binaries: FakeBinaries) -> Host:
     root = tmp_path / "root"
     for directory in ("etc", "var/lib/kubefort", "proc/sys/net/ipv4", "proc/net"):
         (root / directory).mkdir(parents=True)
-    return Host(root=root, pki=pki)
+    return Host(root=root)
 
 
 @pytest.fixture

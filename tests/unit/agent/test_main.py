@@ -71,7 +71,7 @@ def test_permission_error_suggests_sudo(
     assert "`sudo kubefort-agent plan`" in error
 
 
-def test_service_does_not_import_heavy_modules() -> None:
+def test_service_imports_cryptography_at_its_start_and_nothing_that_few_hosts_need() -> None:
     script = (
         "import sys, kubefort_agent.main, kubefort_agent.desired, kubefort_agent.features.preflight.registry, "
         "kubefort_agent.agent, kubefort.pki.identity\n"
@@ -79,4 +79,4 @@ def test_service_does_not_import_heavy_modules() -> None:
         "print(sorted({'cryptography', 'docker', 'httpx', 'rich.console'} & set(sys.modules)))"
     )
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=True)
-    assert ran.stdout.strip() == "[]"
+    assert ran.stdout.strip() == "['cryptography']"

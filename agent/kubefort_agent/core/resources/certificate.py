@@ -15,7 +15,7 @@ from kubefort_agent.core.resources.pair import check_period, stored_pair, valid_
 from kubefort_agent.core.resources.starts import forget_start
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RemoveDirectory, RestoreFile
-from kubefort_agent.system import Host
+from kubefort_agent.system import Host, pki
 from kubefort_agent.system.fingerprint import fingerprint
 
 
@@ -65,7 +65,7 @@ class CertificateFiles(Resource):
         return await host.cached_check(self.key, token, lambda: self._check(host, ca))
 
     async def _check(self, host: Host, ca: Path) -> tuple[str, ...]:
-        return (*await self._content_differences(host, ca), *self._mode_differences(host))
+        return (*self._content_differences(host, ca), *self._mode_differences(host))
 
     def _mode_differences(self, host: Host) -> tuple[str, ...]:
         """Return diff lines if other users can read the key or write the certificate."""
@@ -80,7 +80,7 @@ class CertificateFiles(Resource):
                 lines.append(f"{path}: mode is {mode:04o}, expected {allowed_mode:04o}")
         return tuple(lines)
 
-    async def _content_differences(self, host: Host, ca: Path) -> tuple[str, ...]:
+    def _content_differences(self, host: Host, ca: Path) -> tuple[str, ...]:
         """Return diff lines if a file is missing, or if the certificate must be reissued."""
         try:
             certificate = host.resolve(self.path).read_bytes()
@@ -88,12 +88,12 @@ class CertificateFiles(Resource):
             ca_pem = host.path(ca).read_bytes()
         except FileNotFoundError as error:
             return (f"{self.path}: {error.filename} is missing",)
-        faults = await host.pki.faults(certificate, key, ca_pem, self.certificate)
+        faults = pki.faults(certificate, key, ca_pem, self.certificate)
         return tuple(f"{self.path}: {fault}" for fault in faults)
 
     async def apply(self, host: Host) -> None:
         ca = CA_FILES[self.certificate.ca]
-        if not await self._content_differences(host, ca):
+        if not self._content_differences(host, ca):
             # The certificate is valid, so only the modes need repair. kubelet's file also contains the key.
             host.resolve(self.path).chmod(0o600 if self.is_for_kubelet else 0o644)
             host.resolve(self.key_path).chmod(0o600)

@@ -17,7 +17,7 @@ from kubefort_agent.core.resources.file import restore_step
 from kubefort_agent.core.resources.pair import PemPair, check_period, stored_pair, valid_pair
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
-from kubefort_agent.system import Host
+from kubefort_agent.system import Host, pki
 from kubefort_agent.system.fingerprint import fingerprint
 
 
@@ -72,7 +72,7 @@ class Kubeconfig(Resource):
         if actual != self.document(ca, certificate, key):
             lines.append(f"{self.path}: cluster, context or user differs (expected server {self.server})")
         if not self.uses_pem_file:
-            faults = await host.pki.faults(certificate, key, ca, self.certificate)
+            faults = pki.faults(certificate, key, ca, self.certificate)
             lines += [f"{self.path}: {fault}" for fault in faults]
         return tuple(lines)
 
@@ -102,7 +102,7 @@ class Kubeconfig(Resource):
         except OSError, ValueError:
             current = None
         if current is not None and current.certificate:
-            faults = await host.pki.faults(current.certificate, current.key, ca, self.certificate)
+            faults = pki.faults(current.certificate, current.key, ca, self.certificate)
             if not faults:
                 return PemPair(current.certificate, current.key)
         return await valid_pair(host, self.certificate, self.algorithm, ca)

@@ -11,7 +11,7 @@ from kubefort.model.document import decode, encode
 from kubefort.system import file_status, files, log
 
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
-from kubefort_agent.system import Host
+from kubefort_agent.system import Host, pki
 
 CERTIFICATES = CACHE_DIRECTORY / "certificates"
 HOUR_NS = 3_600_000_000_000
@@ -50,27 +50,27 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
     except FileNotFoundError:
         cached_pem = None
     # The cached file is passed twice: as the certificate and as the key.
-    if cached_pem and not await host.pki.faults(cached_pem, cached_pem, ca, wanted):
+    if cached_pem and not pki.faults(cached_pem, cached_pem, ca, wanted):
         key_start = cached_pem.rfind(b"-----BEGIN ")
         return PemPair(certificate=cached_pem[:key_start], key=cached_pem[key_start:])
 
     # An external CA may take days to sign, so the CSR must stay the same between attempts.
     wanted_digest = hashlib.sha256(repr(wanted).encode()).hexdigest()[:8]
     pending_csr_file = cache_file.with_suffix(f".{wanted_digest}.request")
-    key, csr = await _load_or_create_csr(host, pending_csr_file, wanted, algorithm)
+    key, csr = await _load_or_create_csr(pending_csr_file, wanted, algorithm)
     try:
         certificate = (await host.source.sign(wanted.name, csr)).encode()
     except Unavailable as error:
         ca_key_file = host.path(CA_FILES[wanted.ca].with_suffix(".key"))
         can_sign_locally = file_status.exists(ca_key_file)
-        if not can_sign_locally or await _can_wait_for_coordinator(host, cached_pem, ca, wanted):
+        if not can_sign_locally or _can_wait_for_coordinator(cached_pem, ca, wanted):
             if not file_status.exists(pending_csr_file):
                 _write_to_cache(host, pending_csr_file, encode((key, csr)))
             raise
         _log.warning("signed a certificate locally", certificate=wanted.name, reason=error.message)
-        certificate = (await host.pki.sign(csr, ca, ca_key_file.read_bytes(), wanted)).encode()
+        certificate = (await pki.sign(csr, ca, ca_key_file.read_bytes(), wanted)).encode()
 
-    faults = await host.pki.faults(certificate, key, ca, wanted)
+    faults = pki.faults(certificate, key, ca, wanted)
     if faults:
         files.remove(pending_csr_file)  # the next attempt creates a new CSR
         raise KubefortError(
@@ -83,20 +83,20 @@ async def valid_pair(host: Host, wanted: Certificate, algorithm: str, ca: bytes)
     return PemPair(certificate, key)
 
 
-async def _load_or_create_csr(host: Host, pending_file: Path, wanted: Certificate, algorithm: str) -> tuple[bytes, str]:
+async def _load_or_create_csr(pending_file: Path, wanted: Certificate, algorithm: str) -> tuple[bytes, str]:
     """Return a key and its CSR: those that an earlier attempt saved in `pending_file`, or else new ones."""
     if file_status.exists(pending_file) and files.is_torn(pending_file.read_bytes()):
         files.remove(pending_file)
     if file_status.exists(pending_file):
         return decode(pending_file.read_bytes(), tuple[bytes, str], str(pending_file))
-    return await host.pki.key_and_request(wanted, algorithm)
+    return await pki.key_and_request(wanted, algorithm)
 
 
-async def _can_wait_for_coordinator(host: Host, cached_pem: bytes | None, ca: bytes, wanted: Certificate) -> bool:
+def _can_wait_for_coordinator(cached_pem: bytes | None, ca: bytes, wanted: Certificate) -> bool:
     """Return whether the cached certificate is valid, and has more than LOCAL_SIGNING_THRESHOLD of its life left."""
     if not cached_pem:
         return False
-    return not await host.pki.faults(cached_pem, cached_pem, ca, wanted, share=LOCAL_SIGNING_THRESHOLD)
+    return not pki.faults(cached_pem, cached_pem, ca, wanted, share=LOCAL_SIGNING_THRESHOLD)
 
 
 def _write_to_cache(host: Host, file: Path, content: bytes) -> None:

@@ -17,6 +17,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.settings.cluster import flag_values
+from kubefort.pki.ca import issued_names
 from kubefort.system import tls
 from kubefort.system.paths import KUBERNETES, MANIFESTS
 
@@ -312,8 +313,8 @@ async def _check_served_certificate(host: Host, spec: NodeSpec, wanted: Certific
     port = SERVED_AT[wanted.name]
     served_pem = await asyncio.to_thread(tls.served_certificate, spec.node.address, port, client_certificate)
     # The names are None for a certificate that the CA has not signed.
-    names_on_disk = await host.pki.issued_names(pem_on_disk, ca)
-    served_names = await host.pki.issued_names((served_pem or b"").decode(), ca)
+    names_on_disk = issued_names(pem_on_disk.encode(), ca.encode())
+    served_names = issued_names(served_pem or b"", ca.encode())
 
     checks = []
     if names_on_disk is None:

@@ -271,15 +271,11 @@ def _is_all_zeros(path: str) -> bool:
     return True
 
 
-def _answer(requests: list[Any]) -> list[Any]:
-    """Answer the requests of a Comparer, in the child process. Each is [nice, name, *arguments]."""
-    wanted_nice = requests[0][0]
+def _answer(request: list[Any]) -> Any:
+    """Answer a request of a Comparer, in the child process."""
+    wanted_nice, name, *arguments = request
     current_nice = os.nice(0)
     os.nice(max(0, wanted_nice - current_nice))  # the I/O priority follows
-    return [_run_request(name, arguments) for _, name, *arguments in requests]
-
-
-def _run_request(name: str, arguments: list[Any]) -> Any:
     if name == "compare":
         return _compare(*arguments)
     if name == "signature":

@@ -17,6 +17,7 @@ from kubefort.system.paths import PKI
 
 from kubefort_agent.core.resources.kubeconfig import parse_kubeconfig
 from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
+from kubefort_agent.system import pki
 
 INTERVAL_S = 60.0
 STALE_INTERVAL_S = 5.0
@@ -28,13 +29,6 @@ PORTS = {**SERVED_AT, KUBELET_SERVING: kubelet.PORT}
 """Certificate name → the port on the host's address that serves it."""
 
 _PEM = re.compile(rb"-----BEGIN CERTIFICATE-----.+?-----END CERTIFICATE-----\n?", re.DOTALL)
-
-
-class _CertificateSummary(NamedTuple):
-    issuer: str
-    issuer_key_id: str
-    not_before: float
-    not_after: float
 
 
 class _CertificateOnDisk(NamedTuple):
@@ -51,7 +45,6 @@ class CertificateWatcher(HostWatcher):
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
-        self._summary_by_pem: dict[bytes, _CertificateSummary] = {}
         # Certificate name → the PEM that its component serves, or b"" if it serves nothing.
         self._served: dict[str, bytes] = {}
 
@@ -65,10 +58,6 @@ class CertificateWatcher(HostWatcher):
             return
         on_disk = self._read_certificates(spec)
         await self._update_served(spec.node.address, [name for name in PORTS if name in on_disk])
-        pems = {stored.pem for stored in on_disk.values()}
-        pems.update(pem for pem in self._served.values() if pem)
-        await self._update_summaries(pems)
-
         states = tuple(self._state(name, stored) for name, stored in on_disk.items())
         self._report.publish(certificates=states)
         # "another" means that a component serves a certificate other than the one on disk.
@@ -84,14 +73,6 @@ class CertificateWatcher(HostWatcher):
             served[name] = self._served.get(name, b"") if pem is None else pem
         self._served = served
 
-    async def _update_summaries(self, pems: set[bytes]) -> None:
-        """Keep a summary of exactly these certificates. Parse only new ones, because that starts a subprocess."""
-        new_pems = list(pems - self._summary_by_pem.keys())
-        descriptions = await asyncio.gather(*(self._host.pki.describe(pem) for pem in new_pems))
-        for pem, description in zip(new_pems, descriptions, strict=True):
-            self._summary_by_pem[pem] = _CertificateSummary(*description)
-        self._summary_by_pem = {pem: self._summary_by_pem[pem] for pem in pems}
-
     def _state(self, name: str, stored: _CertificateOnDisk) -> CertificateState:
         served_pem = self._served.get(name)
         served: Literal["", "this", "another", "nothing"]
@@ -103,7 +84,7 @@ class CertificateWatcher(HostWatcher):
             served = "this"
         else:
             served = "another"
-        summary = self._summary_by_pem[stored.pem]
+        summary = pki.summary(stored.pem)
         return CertificateState(
             name=name,
             issuer=summary.issuer,
@@ -111,7 +92,7 @@ class CertificateWatcher(HostWatcher):
             not_before=summary.not_before,
             not_after=summary.not_after,
             served=served,
-            served_not_after=self._summary_by_pem[served_pem].not_after if served_pem else 0.0,
+            served_not_after=pki.summary(served_pem).not_after if served_pem else 0.0,
             bundled_with=stored.bundled_with or "",
         )
 

@@ -285,12 +285,12 @@ import os, signal
 from kubefort.errors import KubefortError
 from kubefort_agent.system.child_process import serve
 
-def answer(requests):
-    if "fail" in requests:
+def answer(request):
+    if request == "fail":
         raise KubefortError("request failed")
-    if "hang" in requests:
+    if request == "hang":
         signal.pause()
-    return [] if "drop" in requests else [f"{request}!" if request != "pid" else os.getpid() for request in requests]
+    return os.getpid() if request == "pid" else f"{request}!"
 
 serve(answer)
 """
@@ -333,7 +333,6 @@ async def test_unresponsive_child_is_killed(echo: Child, monkeypatch: pytest.Mon
     assert not Path(f"/proc/{pid}").exists()
 
 
-@pytest.mark.parametrize(("request_", "pattern"), [("fail", "^request failed$"), ("drop", "echo_child .*0 .*1")])
-async def test_child_failure_is_reported(echo: Child, request_: str, pattern: str) -> None:
-    with pytest.raises(KubefortError, match=pattern):
-        await echo.ask(request_)
+async def test_child_failure_is_reported(echo: Child) -> None:
+    with pytest.raises(KubefortError, match=r"^request failed$"):
+        await echo.ask("fail")

@@ -1,19 +1,20 @@
 """A host that has the CA key renews its expired certificates while the coordinator is unreachable."""
 
 import datetime
+import ssl
 from pathlib import Path
 
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kubefort.errors import KubefortError, Unavailable
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.pki.ca import subject
 from kubefort_agent.core.resources.certificate import CertificateFiles
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
-from kubefort_agent.system import CoordinatorSource, Host
+from kubefort_agent.system import CoordinatorSource, Host, pki
 
 NOW = datetime.datetime.now(datetime.UTC)
 DAY = datetime.timedelta(days=1)
@@ -147,8 +148,33 @@ async def test_signing_fails_if_clock_is_outside_ca_validity(host: Host, not_bef
     assert not host.path("/etc/kubernetes/pki/apiserver.crt").exists()
 
 
-async def test_certificate_that_is_not_yet_valid_is_detected(host: Host, ca: CertificateAuthority) -> None:
+def test_certificate_that_is_not_yet_valid_is_detected(ca: CertificateAuthority) -> None:
     pem = ca.pair(SCHEDULER, NOW + 5 * DAY, NOW + 370 * DAY)
-    faults = await host.pki.faults(pem, pem, ca.pem, SCHEDULER)
+    faults = pki.faults(pem, pem, ca.pem, SCHEDULER)
     assert len(faults) == 1
     assert faults[0].startswith("is not valid before")
+
+
+async def test_a_damaged_ca_key_fails_only_the_signing(host: Host, ca: CertificateAuthority) -> None:
+    host.path(CA.with_suffix(".key")).write_bytes(b"\xff" * 100)
+    host.source = CoordinatorSource()
+    with pytest.raises(KubefortError, match="cannot sign the certificate apiserver"):
+        await CertificateFiles(SERVER, "ECDSA-P256").apply(host)
+
+
+def test_a_flipped_bit_in_any_number_of_an_rsa_key_is_detected(ca: CertificateAuthority) -> None:
+    key = rsa.generate_private_key(65537, 2048)
+    der = key.private_bytes(
+        serialization.Encoding.DER, serialization.PrivateFormat.TraditionalOpenSSL, serialization.NoEncryption()
+    )
+    certificate = ca.pair(SCHEDULER, NOW - DAY, NOW + 364 * DAY)
+
+    def faults(content: bytes) -> tuple[str, ...]:
+        pem = ssl.DER_cert_to_PEM_cert(content).replace("CERTIFICATE", "RSA PRIVATE KEY")
+        return pki.faults(certificate, pem.encode(), ca.pem, SCHEDULER)
+
+    assert faults(der) == ("certificate does not match its key",)
+    numbers = key.private_numbers()
+    for number in (numbers.d, numbers.p, numbers.q, numbers.dmp1, numbers.dmq1, numbers.iqmp):
+        damaged = der.replace((number % 2**128).to_bytes(16), (number % 2**128 ^ 4).to_bytes(16))
+        assert faults(damaged) == ("certificate or key cannot be read",)
