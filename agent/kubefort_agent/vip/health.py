@@ -12,9 +12,9 @@ import ssl
 from enum import Enum, auto
 from typing import Literal, NamedTuple
 
+import h11
 import msgspec
 from kubefort.model.network.vip import HealthStatus, VipHealth
-from kubefort.model.text import is_number
 
 from kubefort_agent.vip.realtime import log_warning
 
@@ -60,7 +60,7 @@ class HealthCheckResult(msgspec.Struct, frozen=True):
 
 
 class ReadyzResponse(NamedTuple):
-    """An HTTP response to a health check. `code` is 0 if the status line is malformed."""
+    """An HTTP response to a health check. `code` is 0 if the response is malformed."""
 
     code: int
     body: str
@@ -303,15 +303,15 @@ class HealthChecker:
         """Read until the response is complete. If the socket would block, its exception ends the call."""
         while True:
             data = connection.recv(16384)
-            if not data:
-                return self._on_disconnect(now, "the server closed the connection before it sent a complete response")
             self._received += data
-            response = parse_response(self._received)
+            response = parse_response(self._received, closed=not data)
             if response is not None:
                 result = interpret_response(response.code, response.body)
                 self.responded = True
                 # Reconnect after a failure: a load balancer may route the new connection to a healthy server.
                 return self._end_check(now, result, keep_connection=response.keep_alive and result.passed)
+            if not data:
+                return self._on_disconnect(now, "the server closed the connection before it sent a complete response")
             if len(self._received) > _MAX_BYTES:
                 return self._end_check(now, HealthCheckResult("http", f"the response exceeds {_MAX_BYTES} bytes"))
 
@@ -369,34 +369,29 @@ def _finish_connect(connection: socket.socket) -> bool:
     return True
 
 
-def parse_response(data: bytes) -> ReadyzResponse | None:
-    """Parse an HTTP/1.1 response. Return None if it is still incomplete."""
-    head, separator, body = data.partition(b"\r\n\r\n")
-    if not separator:
-        return None
-    status_line, *header_lines = head.decode("latin-1").split("\r\n")
-    http_version, _, status = status_line.partition(" ")
-    code_text, _, _ = status.partition(" ")
-    code = int(code_text) if is_number(code_text) else 0
-
-    headers = {}
-    for line in header_lines:
-        name, _, value = line.partition(":")
-        headers[name.strip().lower()] = value.strip()
-    keep_alive = http_version == "HTTP/1.1" and headers.get("connection", "").lower() != "close"
-
-    content_length = headers.get("content-length", "")
-    if is_number(content_length):
-        complete = len(body) >= int(content_length)
-    elif "chunked" in headers.get("transfer-encoding", "").lower():
-        complete = body.endswith(b"0\r\n\r\n")
-    else:
-        # Nothing marks the end of the body, so use what has arrived, and do not reuse the connection.
-        complete = True
-        keep_alive = False
-    if not complete:
-        return None
-    return ReadyzResponse(code, body.decode(errors="replace"), keep_alive)
+def parse_response(data: bytes, *, closed: bool = False) -> ReadyzResponse | None:
+    """Parse an HTTP response. Return None if it is incomplete. `closed` means that the connection has ended."""
+    parser = h11.Connection(h11.CLIENT, max_incomplete_event_size=_MAX_BYTES)
+    if data:
+        parser.receive_data(data)
+    if closed:
+        parser.receive_data(b"")
+    code = 0
+    body = b""
+    while True:
+        try:
+            event = parser.next_event()
+        except h11.RemoteProtocolError:
+            return None if closed else ReadyzResponse(0, "", keep_alive=False)
+        if isinstance(event, h11.Response):
+            code = event.status_code
+        elif isinstance(event, h11.Data):
+            body += event.data
+        elif isinstance(event, h11.EndOfMessage):
+            keep_alive = parser.their_state is h11.DONE and not closed
+            return ReadyzResponse(code, body.decode(errors="replace"), keep_alive)
+        else:
+            return None
 
 
 def interpret_response(code: int, body: str) -> HealthCheckResult:

@@ -10,9 +10,10 @@ import re
 import ssl
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from http import HTTPStatus
 from typing import Literal
 
-from kubefort.errors import InvalidInput, KubefortError
+from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.model import bounds, document
 from kubefort.model.hosts import coordinators
@@ -21,7 +22,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.operations.restore import StoredState
 from kubefort.model.reports.etcd_status import EtcdMember, EtcdStatus
 from kubefort.pki.identity import SERVER_NAME
-from kubefort.system import file_status, files, paths, tls
+from kubefort.system import file_status, files, http, paths, tls
 from kubefort.system.reachability import is_reachable
 from kubefort.system.retry import within
 
@@ -142,35 +143,25 @@ async def is_up(address: str) -> bool:
 async def _replica_status(address: str) -> AddressResponse:
     """Ask the coordinator at `address` for its status. Only `verified`, `replica` and `rejects` are filled in."""
     try:
-        http_status, body = await _request_status(address)
-        if http_status != b"200":
-            return AddressResponse(verified=True, rejects=http_status == b"403")
-        replica = bounds.decode(body, ReplicaStatus, STATUS_BYTES, "a coordinator's status")
-    except OSError, EOFError, ValueError, asyncio.LimitOverrunError, InvalidInput:
+        response = await _request_status(address)
+        if response.code != HTTPStatus.OK:
+            return AddressResponse(verified=True, rejects=response.code == HTTPStatus.FORBIDDEN)
+        replica = bounds.decode(response.body, ReplicaStatus, STATUS_BYTES, "a coordinator's status")
+    except OSError, ValueError, Unavailable, InvalidInput:
         return AddressResponse()
     return AddressResponse(verified=True, replica=replica)
 
 
-async def _request_status(address: str) -> tuple[bytes | None, bytes]:
-    """Return the HTTP status code (None if it is missing) and the body of a coordinator's status.
+async def _request_status(address: str) -> http.Response:
+    """Return a coordinator's response to a request for its status.
 
     The request goes to the metrics port, which followers serve too, with the certificate of this host's agent.
     """
     context = tls.client_context(paths.IDENTITY / "ca.crt")
     context.load_cert_chain(paths.IDENTITY / "tls.crt", paths.IDENTITY / "tls.key")
-    async with asyncio.timeout(STATUS_S):
-        reader, writer = await asyncio.open_connection(
-            address, paths.METRICS_PORT, ssl=context, server_hostname=SERVER_NAME, limit=STATUS_BYTES
-        )
-        try:
-            writer.write(b"GET %s HTTP/1.0\r\n\r\n" % coordinators.STATUS_PATH)
-            head = await reader.readuntil(b"\r\n\r\n")
-            body = await reader.readline()
-        finally:
-            writer.transport.abort()
-    words = head.split()  # such as HTTP/1.0 200 OK
-    http_status = words[1] if len(words) > 1 else None
-    return http_status, body
+    server = f"https://{host_port(address, paths.METRICS_PORT)}"
+    exchange = http.Exchange(server, coordinators.STATUS_PATH.decode(), server_name=SERVER_NAME)
+    return await within(STATUS_S, exchange.send_alone(STATUS_BYTES, context))
 
 
 def trusting(cas: str) -> ssl.SSLContext:

@@ -23,7 +23,7 @@ from kubefort_coordinator.core.artifacts.downloads import DownloadQueue
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS, Uploads
 from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
-from kubefort_coordinator.core.clients.kubernetes.http import ConnectionPool
+from kubefort_coordinator.core.clients.kubernetes.http import Connections
 from kubefort_coordinator.core.desired.credentials import VersionedCredentials
 from kubefort_coordinator.core.desired.hosts import HostQueries
 from kubefort_coordinator.core.desired.publisher import Publisher
@@ -96,7 +96,7 @@ class Coordinator:
         self.routes = RouteFeed(self.records, PodRouteSource(self.records))
         self.terms = Terms(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
-        self._api_connections = ConnectionPool()
+        self._api_connections = Connections()
         self.node_sample = NodeSample()
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)

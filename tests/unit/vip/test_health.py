@@ -68,11 +68,19 @@ def test_status_counts_checks_and_failures() -> None:
         (b"HTTP/1.1 200 OK\r\nContent-Le", None),
         (b"HTTP/1.1 403 Forbidden\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", (403, "", False)),
         (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nok\r\n", None),
+        (b"HTTP/1.1 500 X\r\nTransfer-Encoding: chunked\r\n\r\n1\r\no\r\n1\r\nk\r\n0\r\n\r\n", (500, "ok", True)),
         (b"garbage\r\n\r\n", (0, "", False)),
     ],
 )
 def test_parse_response(data: bytes, expected: tuple[int, str, bool] | None) -> None:
     assert parse_response(data) == expected
+
+
+def test_the_end_of_the_connection_completes_only_a_response_without_a_length() -> None:
+    without_length = b"HTTP/1.0 200 OK\r\n\r\nok"
+    assert parse_response(without_length) is None
+    assert parse_response(without_length, closed=True) == (200, "ok", False)
+    assert [parse_response(data, closed=True) for data in (b"", OK[:10], OK[:-1])] == [None, None, None]
 
 
 def test_result_explains_the_readyz_response() -> None:

@@ -1,8 +1,10 @@
 """Remove the rules of kube-proxy's previous mode."""
 
-import asyncio
 from dataclasses import dataclass
 
+from kubefort.errors import Unavailable
+from kubefort.kubeadm.addresses import host_port
+from kubefort.system.http import Exchange
 from kubefort.system.retry import within
 
 from kubefort_agent.core.resources.base import Resource
@@ -17,6 +19,7 @@ _RECORD = "kube-proxy-mode"
 _CHANGING = "changing"
 """Recorded instead of a mode while the rules of the previous mode have not been removed yet."""
 _REQUEST_TIMEOUT_S = 2.0
+_MAX_RESPONSE_BYTES = 4096
 
 
 @dataclass(frozen=True)
@@ -59,16 +62,9 @@ class ProxyMode(Resource):
         """Return whether kube-proxy reports `mode`, or for the mode "none", whether no kube-proxy runs."""
         if self.mode == "none":
             return not processes.named("kube-proxy", host.root)
+        exchange = Exchange(f"http://{host_port(*self.metrics)}", "/proxyMode")
         try:
-            response = await within(_REQUEST_TIMEOUT_S, self._request_mode())
-        except OSError:
+            response = await within(_REQUEST_TIMEOUT_S, exchange.send_alone(_MAX_RESPONSE_BYTES))
+        except Unavailable, TimeoutError:
             return False
-        return response.endswith(f"\r\n\r\n{self.mode}".encode())
-
-    async def _request_mode(self) -> bytes:
-        reader, writer = await asyncio.open_connection(*self.metrics)
-        try:
-            writer.write(b"GET /proxyMode HTTP/1.0\r\n\r\n")
-            return await reader.read(4096)
-        finally:
-            writer.close()
+        return response.body == self.mode.encode()

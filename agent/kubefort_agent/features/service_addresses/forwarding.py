@@ -12,13 +12,15 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 import structlog
-from kubefort.errors import KubefortError
+from kubefort.errors import KubefortError, Unavailable
+from kubefort.kubeadm.addresses import host_port
 from kubefort.kubeadm.proxy import proxy_mode
 from kubefort.kubeadm.run_modes import holds_service_addresses
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network import vip_services
 from kubefort.model.network.vip_services import Forwarding
 from kubefort.system import file_status, files
+from kubefort.system.http import Exchange
 from kubefort.system.process import CommandFailed, run
 from kubefort.system.retry import within
 
@@ -83,21 +85,10 @@ async def programmed(mode: str, addresses: Collection[str]) -> set[str]:
 async def has_endpoint(address: str, port: int) -> bool | None:
     """Ask kube-proxy whether a Service has a ready endpoint on this host. Return None without a valid answer."""
     try:
-        reader, writer = await asyncio.open_connection(address, port)
-        try:
-            writer.write(b"GET /healthz HTTP/1.0\r\n\r\n")
-            response = b""
-            while len(response) < _MAX_RESPONSE_BYTES:
-                chunk = await reader.read(4096)
-                if not chunk:
-                    break
-                response += chunk
-        finally:
-            writer.close()
+        response = await Exchange(f"http://{host_port(address, port)}", "/healthz").send_alone(_MAX_RESPONSE_BYTES)
         # Ignore the status code: it is also 503 if kube-proxy is behind with other Services.
-        _, _, body = response.partition(b"\r\n\r\n")
-        return msgspec.json.decode(body, type=_Health).local_endpoints > 0
-    except OSError, msgspec.DecodeError, UnicodeDecodeError:
+        return msgspec.json.decode(response.body, type=_Health).local_endpoints > 0
+    except Unavailable, msgspec.DecodeError, UnicodeDecodeError:
         return None
 
 

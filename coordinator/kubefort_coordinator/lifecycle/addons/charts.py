@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+import httpx
 from kubefort.config.charts import with_retries
 from kubefort.errors import KubefortError, Refused, Unavailable, describe
 from kubefort.model import document
@@ -19,7 +20,6 @@ from kubefort.model.settings.http_proxy import proxy_for
 from kubefort.model.settings.named_addons import NamedAddon
 from kubefort.system import paths, tls
 from msgspec.structs import replace
-lazy import httpx  # after the Kubernetes client, which imports less of it
 lazy from kubefort.config import addon_files, manifests
 
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, NotServed

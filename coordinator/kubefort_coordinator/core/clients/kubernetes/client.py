@@ -102,13 +102,13 @@ class KubernetesClient:
         key_pem: bytes,
         timeout: float = 10.0,
         *,
-        connections: http.ConnectionPool | None = None,
+        connections: http.Connections | None = None,
         before: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         self.servers = tuple(server.rstrip("/") for server in servers)
         self.timeout = timeout
         self._context = http.client_context(ca_pem, certificate_pem, key_pem)
-        self._connections = connections or http.ConnectionPool()
+        self._connections = connections or http.Connections()
         self._before = before
         self._kinds = dict(KNOWN)
         self._is_dry_run = False

@@ -3,12 +3,11 @@
 import asyncio
 import contextlib
 import errno
+import gc
 import json
 import os
 import socket
 import ssl
-import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
@@ -209,7 +208,7 @@ class KeepAlive:
     """
 
     def __init__(self) -> None:
-        self.ca, self.connections = CertificateAuthority(), http.ConnectionPool()
+        self.ca, self.connections = CertificateAuthority(), http.Connections()
         self.user, self.url = self.ca.issue("client"), ""
         self.writers: list[asyncio.StreamWriter] = []
         self.forgotten: set[int] = set()
@@ -256,16 +255,49 @@ async def test_a_connection_that_the_server_closed_or_forgot_fails_no_request(ke
     assert await keep_alive.ask() == 3
 
 
-async def test_an_idle_connection_is_closed(keep_alive: KeepAlive, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_request_fails_after_a_restart_has_made_all_idle_connections_stale(keep_alive: KeepAlive) -> None:
+    keep_alive.forgotten.update(await asyncio.gather(*(keep_alive.ask() for _ in range(3))))
+    assert keep_alive.forgotten == {1, 2, 3}
+    assert [await keep_alive.ask() for _ in range(5)] == [4, 5, 6, 7, 7]
+
+
+async def test_a_connection_that_was_idle_for_long_is_closed_instead_of_used(
+    keep_alive: KeepAlive, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(http, "IDLE_S", 0.0)
-    await keep_alive.ask()
+    assert [await keep_alive.ask() for _ in range(2)] == [1, 2]
     await within(20, keep_alive.closed.wait())
-    assert await keep_alive.ask() == 2
 
 
-def test_importing_the_client_does_not_load_the_httpx_command_line_tool() -> None:
-    code = f"import sys, {http.__name__}; print(sorted({{'httpx', 'rich.console', 'pygments'}} & set(sys.modules)))"
-    assert subprocess.check_output([sys.executable, "-c", code], text=True).strip() == "['httpx']"
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+async def test_the_connections_of_old_credentials_do_not_stay_open(keep_alive: KeepAlive) -> None:
+    for name in ("first", "second", "third"):
+        keep_alive.user = keep_alive.ca.issue(name)
+        await keep_alive.ask()
+    gc.collect()
+    await within(20, keep_alive.closed.wait())
+
+
+async def test_a_cookie_is_not_sent_back(tmp_path: Path) -> None:
+    heads: list[str] = []
+
+    def respond(head: str, _: bytes) -> bytes:
+        heads.append(head.lower())
+        return b"HTTP/1.1 200 OK\r\nSet-Cookie: a=b\r\nConnection: close\r\n\r\n{}"
+
+    async with serving(tmp_path, respond) as client:
+        for _ in range(2):
+            await client.get("Node", "m1")
+    assert ["cookie" in head for head in heads] == [False, False]
+
+
+async def test_a_watch_yields_lines_that_span_chunks(tmp_path: Path) -> None:
+    raw = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\na\nb\r\n2\r\nc\n\r\n"
+    async with serving(tmp_path, lambda *_: raw) as client:
+        lines = client.lines(client.servers[0], "/")
+        assert [await anext(lines), await anext(lines)] == [b"a", b"bc"]
+        with pytest.raises(Unavailable):  # the last chunk is missing
+            await anext(lines)
 
 
 async def test_refusals_carry_code_and_reason(tmp_path: Path) -> None:
