@@ -14,7 +14,7 @@ from kubefort.errors import KubefortError
 from kubefort.model.network import vip, vip_services
 from kubefort.system import file_status
 
-from kubefort_agent.vip import client, metrics
+from kubefort_agent.vip import client
 from kubefort_agent.vip.drain import ConnectionDrain
 from kubefort_agent.vip.netlink import Kernel
 from kubefort_agent.vip.ownership import remove_all
@@ -23,6 +23,7 @@ from kubefort_agent.vip.process import Process
 from kubefort_agent.vip.realtime import log_error, log_info
 from kubefort_agent.vip.services.announcer import left_over
 from kubefort_agent.vip.services.rules import NftRunner
+lazy from kubefort_agent.vip import metrics
 
 USAGE = """usage: kubefort-vip COMMAND [--config FILE] [--services FILE] [--run-dir DIR] [--state-dir DIR]
 

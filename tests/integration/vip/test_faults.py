@@ -342,5 +342,5 @@ def test_foreign_router_with_the_same_vrid_and_another_address_is_ignored(lab: L
 def test_metrics_are_printed_for_the_running_process(lab: Lab) -> None:
     one, _ = lab.pair()
     output = one.inside(sys.executable, "-m", "kubefort_agent.vip.main", "metrics", "--run-dir", str(one.run_dir))
-    assert "kubefort_vip_holder 1\n" in output
-    assert 'kubefort_vip_state{state="active"} 1\n' in output
+    assert "kubefort_vip_holder 1.0\n" in output
+    assert 'kubefort_vip_state{state="active"} 1.0\n' in output

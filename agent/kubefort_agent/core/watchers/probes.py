@@ -15,6 +15,8 @@ from kubefort.errors import describe
 from kubefort.model.hosts.status import Condition
 from kubefort.system import tls
 from kubefort.system.paths import ETCD_DATA
+lazy from prometheus_client.parser import text_string_to_metric_families
+lazy from prometheus_client.samples import Sample
 
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.reconcile.grace import GracePeriods
@@ -133,6 +135,12 @@ def read_metrics(address: str, timeout: float = 5.0) -> str:
     with contextlib.closing(http.client.HTTPConnection(address, timeout=timeout)) as connection:
         connection.request("GET", "/metrics")
         return connection.getresponse().read(MAX_METRICS_BYTES).decode(errors="replace")
+
+
+def metric_samples(text: str, *prefixes: str) -> list[Sample]:
+    """Return the samples in a Prometheus text whose names have one of these prefixes. Raises ValueError."""
+    lines = [line for line in text.splitlines() if line.startswith(prefixes)]  # the parser is slow
+    return [sample for family in text_string_to_metric_families("\n".join(lines)) for sample in family.samples]
 
 
 def weighed(condition: Condition, grace: GracePeriods) -> Condition:

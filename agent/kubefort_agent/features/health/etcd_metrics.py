@@ -1,7 +1,6 @@
 """Read etcd's metrics every minute, to warn early about a slow disk or a database that is nearing its quota."""
 
 import http.client
-import re
 from collections import deque
 from dataclasses import dataclass
 
@@ -9,7 +8,7 @@ from kubefort import findings
 from kubefort.model.hosts.status import Check
 
 from kubefort_agent.core.components.probes import health_address
-from kubefort_agent.core.watchers.probes import read_metrics
+from kubefort_agent.core.watchers.probes import metric_samples, read_metrics
 from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher, Scope
 
 SAMPLES = 10
@@ -20,11 +19,8 @@ MIN_WRITES = 100
 FULL_RATIO = 0.8
 
 _FSYNC = "etcd_disk_wal_fsync_duration_seconds"
-_LINE = re.compile(
-    rf'^({_FSYNC}_bucket{{le="{SLOW_S}"}}|{_FSYNC}_count|etcd_server_quota_backend_bytes'
-    r"|etcd_mvcc_db_total_size_in_bytes) (\S+)$",
-    re.MULTILINE,
-)
+_SIZE = "etcd_mvcc_db_total_size_in_bytes"
+_QUOTA = "etcd_server_quota_backend_bytes"
 
 
 @dataclass(frozen=True)
@@ -39,12 +35,16 @@ class Metrics:
     @classmethod
     def of(cls, text: str) -> Metrics:
         """Parse the text that etcd serves at /metrics."""
-        values = {name: float(value) for name, value in _LINE.findall(text)}
+        # By name and, for a bucket of the histogram, its upper bound.
+        values = {
+            (sample.name, sample.labels.get("le")): sample.value
+            for sample in metric_samples(text, _FSYNC, _SIZE, _QUOTA)
+        }
         return cls(
-            writes=values.get(f"{_FSYNC}_count", 0.0),
-            fast=values.get(f'{_FSYNC}_bucket{{le="{SLOW_S}"}}', 0.0),
-            size=values.get("etcd_mvcc_db_total_size_in_bytes", 0.0),
-            quota=values.get("etcd_server_quota_backend_bytes", 0.0),
+            writes=values.get((f"{_FSYNC}_count", None), 0.0),
+            fast=values.get((f"{_FSYNC}_bucket", str(SLOW_S)), 0.0),
+            size=values.get((_SIZE, None), 0.0),
+            quota=values.get((_QUOTA, None), 0.0),
         )
 
 

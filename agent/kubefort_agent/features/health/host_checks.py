@@ -5,7 +5,6 @@ The results never enter the conditions of the NodeStatus, so they do not affect 
 
 import asyncio
 import contextlib
-import re
 from collections.abc import Sequence
 from http.client import HTTPException
 from pathlib import Path
@@ -40,8 +39,8 @@ RUNTIMES = {
     "docker": ("/run/docker.sock", b"GET /_ping HTTP/1.0\r\n\r\n"),
 }
 """Container runtime → its socket, and a request that only a running process answers."""
-_PROXY_SYNCED = re.compile(r"^kubeproxy_sync_proxy_rules_last_timestamp_seconds(\S*) [1-9]", re.MULTILINE)
-"""Matches the time of kube-proxy's last sync if it is not 0, and captures the metric's labels."""
+_PROXY_SYNCED = "kubeproxy_sync_proxy_rules_last_timestamp_seconds"
+"""The time of kube-proxy's last sync, or 0."""
 _CONTAINERD_FINDINGS = (
     findings.CONTAINERD_CONFIG.id,
     findings.CONTAINERD_DROP_IN.id,
@@ -208,17 +207,14 @@ async def is_proxy_stale(spec: NodeSpec) -> bool:
     address = host_port(*proxy_address(spec.cluster, "metricsBindAddress"))
     try:
         text = await within(http.TIMEOUT, asyncio.to_thread(http.read_metrics, address, http.TIMEOUT))
-    except OSError, HTTPException:
+        samples = http.metric_samples(text, _PROXY_SYNCED)
+    except OSError, HTTPException, ValueError:
         return True
-    synced_labels = _PROXY_SYNCED.findall(text)
-    # Older versions have one value for both families, without labels.
-    if "" in synced_labels:
+    synced_families = {sample.labels.get("ip_family") for sample in samples if sample.value > 0}
+    if None in synced_families:  # older versions have one value for both families
         return False
-    for subnet in spec.cluster.service_subnets:
-        family = "IPv6" if ":" in subnet else "IPv4"
-        if not any(family in labels for labels in synced_labels):
-            return True
-    return False
+    wanted_families = {"IPv6" if ":" in subnet else "IPv4" for subnet in spec.cluster.service_subnets}
+    return not wanted_families <= synced_families
 
 
 def _needs_proxy_pod(spec: NodeSpec) -> bool:

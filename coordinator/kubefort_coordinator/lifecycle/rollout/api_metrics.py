@@ -1,10 +1,9 @@
 """Parse the API server metrics that upgrade checks use, from the Prometheus text format. No I/O."""
 
-import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-_LABEL = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
+from prometheus_client.parser import text_string_to_metric_families
 
 
 @dataclass(frozen=True)
@@ -63,7 +62,8 @@ def deprecated(text: str) -> set[DeprecatedApi]:
 
 def _samples(text: str, name: str) -> Iterator[tuple[dict[str, str], float]]:
     """Yield the labels and the value of each line of the metric `name`, such as `name{code="200"} 7`."""
-    for line in text.splitlines():
-        if line.startswith(f"{name}{{"):
-            labels, _, value = line.rpartition("} ")
-            yield dict(_LABEL.findall(labels)), float(value.split()[0])
+    # The parser would take seconds for all of an API server's lines.
+    lines = [line for line in text.splitlines() if line.startswith(f"{name}{{")]
+    for family in text_string_to_metric_families("\n".join(lines)):
+        for sample in family.samples:
+            yield sample.labels, sample.value

@@ -24,6 +24,7 @@ def spec(**kube_proxy: object) -> NodeSpec:
         (f"{METRIC} 0\n", True),
         ("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds 1.7989332855780797e+09\n", True),
         (f'{METRIC}{{ip_family="IPv4"}} 0\n{METRIC}{{ip_family="IPv6"}} 1.7989328273071868e+09\n', True),
+        (f"{METRIC} soon\n", True),
         (ConnectionRefusedError(), True),
         (TimeoutError(), True),
         (BadStatusLine("?"), True),
