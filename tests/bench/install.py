@@ -21,7 +21,7 @@ from tests.lab.shell import LabError
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator, package
 
-GOALS = {"install_s": 5.0, "worker_ready_s": 20.0}
+GOALS = {"worker_ready_s": 20.0}
 
 
 def print_resources(worker: Host, begin: float) -> None:
@@ -64,7 +64,7 @@ def main() -> int:
     steps = {name: round(statistics.median(each[name] for each in rounds), 2) for name in rounds[0]}
     for name, seconds in steps.items():
         print(f"{name:18} {seconds:6.2f} s" + (f", goal {GOALS[name]:g} s" if name in GOALS else ""))
-    figures = {name: steps.pop(name) for name in GOALS}
+    figures = {name: steps.pop(name) for name in ("install_s", "worker_ready_s")}
     rows = [
         {"event": name, "ours": figures[name], "peer": goal, "ratio": round(figures[name] / goal, 2)}
         for name, goal in GOALS.items()

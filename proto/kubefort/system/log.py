@@ -6,7 +6,7 @@ import sys
 from collections.abc import MutableMapping
 from typing import Any
 
-# structlog imports rich if it is installed, which costs 5 MB for coloured tracebacks that the journal cannot show.
+# structlog imports rich if it is installed. That slows every start, for tracebacks in colours that the journal drops.
 _hides_rich = "rich" not in sys.modules
 if _hides_rich:
     sys.modules["rich"] = None  # type: ignore[assignment]
