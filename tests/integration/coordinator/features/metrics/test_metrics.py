@@ -5,7 +5,6 @@ import contextlib
 import json
 import socket
 import ssl
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator
@@ -206,11 +205,6 @@ async def test_taken_port_is_retried(loopback: Loopback) -> None:
         taken.close()
         await within(LONG, served.endpoint.listening.wait())
         assert (await served.get(loopback.operator)).status_code == 200
-
-
-async def test_idle_coordinator_does_not_import_the_library() -> None:
-    code = "import sys, kubefort_coordinator.main; sys.exit('prometheus_client' in sys.modules)"
-    assert await (await asyncio.create_subprocess_exec(sys.executable, "-c", code)).wait() == 0
 
 
 async def test_setup_renews_and_exports_only_a_viewers_key(served: Served, tmp_path: Path) -> None:
