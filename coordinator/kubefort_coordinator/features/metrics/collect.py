@@ -33,7 +33,7 @@ from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, OperationRecord
 from kubefort_coordinator.features.metrics import catalog, hosts
 from kubefort_coordinator.features.metrics.catalog import Metric, MetricSample
-from kubefort_coordinator.lifecycle.health.survey import Survey
+from kubefort_coordinator.lifecycle.health.assessment import Assessment
 
 BATCH = 100
 """Hosts that are rendered before the event loop runs other work."""
@@ -130,11 +130,11 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     page = Page()
     record = coordinator.records.cluster()
     page.add(catalog.APPLIED.sample(count, reason) for reason, count in coordinator.events.applied.items())
-    survey = Survey(coordinator)
-    await _add_hosts(page, coordinator, record, survey)
+    assessment = Assessment(coordinator)
+    await _add_hosts(page, coordinator, record, assessment)
     operations = await _add_operations(page, coordinator)
     await asyncio.sleep(0)
-    overview, problems = survey.conclude(operations)
+    overview, problems = assessment.conclude(operations)
     page.add(_problem_samples(overview, problems))
     page.add([catalog.FLEET_CA_EXPIRY.sample(min(ca.not_after for ca in overview.fleet_cas))])
     if record is not None:
@@ -150,8 +150,10 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
     return page.pieces()
 
 
-async def _add_hosts(page: Page, coordinator: Coordinator, cluster: ClusterRecord | None, survey: Survey) -> None:
-    """Add the samples of all hosts, a batch at a time, and show each host to `survey`."""
+async def _add_hosts(
+    page: Page, coordinator: Coordinator, cluster: ClusterRecord | None, assessment: Assessment
+) -> None:
+    """Add the samples of all hosts, a batch at a time, and show each host to `assessment`."""
     host_counts = _zero_host_counts()
     names = [record.name for record in coordinator.records.hosts()]
     bgp_peers = _bgp_peer_addresses(cluster)
@@ -163,7 +165,7 @@ async def _add_hosts(page: Page, coordinator: Coordinator, cluster: ClusterRecor
             record = coordinator.records.host(name)
             if record is None:  # removed during this scrape
                 continue
-            host, problems = survey.examine(record, now)
+            host, problems = assessment.examine(record, now)
             host_counts[record.role, host.state] += 1
             drift_repairs = coordinator.sessions.session(name).drift_repairs
             samples += hosts.samples(host, problems, record, drift_repairs=drift_repairs, versions=_VERSIONS, now=now)
