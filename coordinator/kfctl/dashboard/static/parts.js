@@ -88,8 +88,9 @@ export const Facts = ({ rows }) => html`<dl>
   ${rows.filter(([, value]) => value).map(([name, value]) => html`<div key=${name}><dt>${name}</dt><dd>${value}</dd></div>`)}
 </dl>`;
 
-export const Search = ({ name = "q", label }) => html`
-  <input type="search" aria-label=${label} placeholder=${label} spellcheck=${false} maxlength="253"
+export const Search = ({ name = "q", label, suggestions }) => html`
+  ${suggestions && html`<datalist id="suggested-${name}">${suggestions.map((each) => html`<option key=${each} value=${each} />`)}</datalist>`}
+  <input type="search" aria-label=${label} placeholder=${label} spellcheck=${false} maxlength="253" list=${suggestions && `suggested-${name}`}
     value=${store.params[name] ?? ""} onInput=${(event) => refine({ [name]: event.target.value }, { typing: true })} />`;
 
 // options: [value, text].

@@ -9,6 +9,7 @@ import { OperationTable, Timeline } from "./timeline.js";
 
 const RUN_MODES = [["static-pod", "Static pod"], ["systemd", "systemd"], ["docker", "Docker"]];
 const STATES = ["Ready", "NotReady", "Unreachable", "HeldOff", "Fenced", "Off", "Rebooting", "Converging", "NotJoined", "Paused", "Unknown"];
+const REASONS = [["", "Any reason"], ["ChangeApplied", "Planned changes"], ["DriftRepaired", "Repaired drift"], ["Booted", "Boots"]];
 const tally = (pairs) => pairs.map(([name, hosts]) => `${name || "unknown"} on ${count(hosts, "host")}`).join(", ");
 const Tools = ({ page, children }) => html`<div class="tools">${children}${page && html`<${Pager} page=${page} />`}</div>`;
 
@@ -94,7 +95,7 @@ function Host({ host, loading, error, ...view }) {
     </div>
     ${view.bgp && html`<${Bgp} bgp=${view.bgp} connected=${view.connected} />`}
     <${Findings} findings=${view.findings} />
-    <${Panel} title="Events" more=${href("events", { q: host.name })}><${EventTable} events=${view.events} /><//>
+    <${Panel} title="Events" more=${href("events", { host: host.name })}><${EventTable} events=${view.events} /><//>
     <${Panel} title="Certificates"><${CertificateTable} certificates=${view.certificates} /><//>`;
 }
 
@@ -125,9 +126,10 @@ const Certificates = (view) => html`
 const Events = (view) => html`
   <${Panel} title="Events" aside="newest first">
     <${Tools} page=${view.page}>
-      <${Search} label="Filter by host, reason or message" />
+      <${Search} name="host" label="Host's full name" suggestions=${view.hosts} />
+      <${Search} label="Search the text" />
       <${Choice} name="kind" label="Type" options=${[["", "All events"], ["Warning", "Warnings"]]} />
-      <${Choice} name="reason" label="Reason" options=${[["", "Any reason"], ["ChangeApplied", "Planned changes"], ["DriftRepaired", "Repaired drift"]]} />
+      <${Choice} name="reason" label="Reason" options=${REASONS} />
     <//>
     <${EventTable} events=${view.events} empty="No event matches." />
   <//>`;

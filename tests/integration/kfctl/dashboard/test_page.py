@@ -184,6 +184,28 @@ async def test_every_status_is_on_the_screen_of_a_phone(browser: Browser) -> Non
             assert cut_off == [], view
 
 
+async def test_events_are_filtered_by_host(browser: Browser) -> None:
+    fleet = healthy_fleet(5)
+    fleet.history = (
+        Event(NOW, "w4", "Booted", "the host booted without a shutdown", "Warning", source="agent"),
+        Event(NOW, "w40", "Booted", "the host booted after a clean shutdown", source="agent"),
+        Event(NOW, "cp1", "AddressMoved", "10.0.0.200 moved away from w4"),
+    )
+    async with dashboard(browser, fleet) as (tab, _):
+        page = tab.page
+        await page.locator("section[aria-label=Hosts]").get_by_role("link", name="w4", exact=True).click()
+        await tab.shows("section[aria-label=w4]")
+        await page.get_by_role("link", name="View all: Events").click()
+        await tab.shows("datalist:has([value=w40]) + input[list]")
+        assert [cells[:2] for cells in await tab.rows("Events")] == [["w4", "Warning: Booted"]]
+        await screenshot(tab, "events")
+        await page.get_by_label("Host's full name").fill("cp1")
+        await tab.shows("tbody > tr:only-child:has-text('AddressMoved')")
+        await page.get_by_label("Host's full name").fill("")
+        await page.get_by_label("Reason").select_option("Boots")
+        await expect(page.locator("td.name")).to_have_text(["w40", "w4"], timeout=60_000)
+
+
 async def test_hosts_show_their_pool_and_a_new_leader_is_named(browser: Browser) -> None:
     fleet = healthy_fleet(5)
     fleet.change("w4", pool="gpu")
