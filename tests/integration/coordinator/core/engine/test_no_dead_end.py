@@ -4,7 +4,6 @@ import json
 import time
 
 import pytest
-from kubefort.diagnosis import operations
 from kubefort.errors import Refused
 from kubefort.model.operations.etcd_operation import RebuildEtcdArguments, SnapshotArguments
 from kubefort.model.operations.operation import (
@@ -18,7 +17,6 @@ from kubefort.model.operations.operation import (
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import HostKubelet
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.lifecycle.apply.planner import PLANNER
 from kubefort_coordinator.lifecycle.backups.phases import CopySnapshots
@@ -28,6 +26,7 @@ from kubefort_coordinator.lifecycle.restore import prepare
 from kubefort_coordinator.lifecycle.rollout import cordon
 from msgspec.structs import replace
 
+from tests.explore import callers
 from tests.explore.rollouts import (
     closed_window,
     protect_pod,
@@ -36,15 +35,16 @@ from tests.explore.rollouts import (
     upgrade_arguments,
 )
 from tests.explore.templates import NEW, OLD
+from tests.support.kfctl.fixes import findings
 
 LATER = "v1.36.3"
 BLOCKED = DrainSettings(timeout_s=0.0)
 
 
 def found(cluster, later_s=0.0):
-    overview = Overviews(cluster.coordinator, cluster.runner).overview()
+    overview = callers.overview(cluster)
     overview = replace(overview, time=overview.time + later_s)
-    return {each.reason: each for each in (*operations.problems(overview), *operations.unfinished(overview))}
+    return {each.reason: each for each in findings(overview) if each.reason.startswith(("Operation", "Upgrade"))}
 
 
 def commands(problem: Finding) -> list[str]:

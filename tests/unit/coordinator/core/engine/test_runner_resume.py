@@ -4,7 +4,6 @@ import dataclasses
 
 import msgspec
 import pytest
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.hosts.status import Facts
 from kubefort.model.reports.overview import Overview
@@ -15,6 +14,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Hos
 from kubefort_coordinator.registry import with_features
 
 from tests.support.coordinator.runner import Arguments, Bench
+from tests.support.kfctl.fixes import findings
 
 
 async def test_aborted_operation_stops_and_can_be_resumed(bench: Bench) -> None:
@@ -233,7 +233,7 @@ async def test_doctor_reports_a_failure_only_while_it_matters_and_suggests_only_
     for later, names in then:
         state = bench.runner.abort(id) if later == "abort" else bench.runner.begin(later, Arguments((*names,)))
         await bench.end(state.id)
-    found = diagnose(Overview("1", 0.0, Cluster("v1.36.2"), operations=(*bench.runner.states(),)))
+    found = findings(Overview("1", 0.0, Cluster("v1.36.2"), operations=(*bench.runner.states(),)))
     commands = "\n".join(str(fix) for each in found for fix in each.fixes)
     assert len(found) == bool(suggested)
     assert {verb for verb in ("resume", "abort") if f"kfctl operation {verb} {id}" in commands} == suggested
