@@ -1,6 +1,6 @@
 """Collect the samples of the coordinator and the cluster, and render them in the Prometheus text format.
 
-Only memory and local files are read, a batch at a time, so that no step is long or needs much memory.
+Only memory and local files are read, a batch at a time, so that no step is long.
 """
 
 import asyncio
@@ -8,7 +8,6 @@ import contextlib
 import ipaddress
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import kubefort
@@ -36,7 +35,7 @@ from kubefort_coordinator.features.metrics.catalog import Metric, MetricSample
 from kubefort_coordinator.lifecycle.health.assessment import Assessment
 
 BATCH = 100
-"""Hosts that are rendered before the event loop runs other work."""
+"""Hosts that are collected before the event loop runs other work."""
 STOPPED_CHECKED = 10
 """The newest failed or paused operations of each kind that count. Each one is compared with the whole journal."""
 
@@ -49,41 +48,26 @@ _ADDRESS_FAULTS = (
 )
 
 
-@dataclass
-class _MetricCollector:
-    """Presents one metric to prometheus_client, which renders only collectors."""
-
-    family: Family
-
-    def collect(self) -> Iterable[Family]:
-        return (self.family,)
-
-
 class Page:
-    """A response in pieces. The format requires that the samples of a metric are adjacent, under one header."""
+    """Samples, grouped by their metric: a collector that prometheus_client can render."""
 
     def __init__(self) -> None:
-        self._pieces: dict[Metric, list[bytes]] = {}
+        self._families: dict[Metric, CounterMetricFamily | GaugeMetricFamily] = {}
 
     def add(self, samples: Iterable[MetricSample]) -> Page:
-        """Render the samples, and return this page."""
-        families: dict[Metric, CounterMetricFamily | GaugeMetricFamily] = {}
+        """Add the samples, and return this page."""
         for metric, value, label_values in samples:
-            if metric not in families:
+            if metric not in self._families:
                 family_class = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
-                families[metric] = family_class(metric.name, metric.help, labels=metric.labels)
-            families[metric].add_metric(label_values, value)
-        for metric, family in families.items():
-            text = generate_latest(_MetricCollector(family))
-            if metric in self._pieces:  # its first piece has the header
-                _help_line, _type_line, sample_lines = text.split(b"\n", 2)
-                self._pieces[metric].append(sample_lines)
-            else:
-                self._pieces[metric] = [text]
+                self._families[metric] = family_class(metric.name, metric.help, labels=metric.labels)
+            self._families[metric].add_metric(label_values, value)
         return self
 
-    def pieces(self) -> list[bytes]:
-        return [piece for pieces in self._pieces.values() for piece in pieces]
+    def collect(self) -> Iterable[Family]:
+        return self._families.values()
+
+    def text(self) -> bytes:
+        return generate_latest(self)
 
 
 def process() -> bytes:
@@ -123,7 +107,7 @@ def _server_samples(server: Server) -> Iterator[MetricSample]:
 
 
 async def fleet(coordinator: Coordinator) -> list[bytes]:
-    """Return the text for the cluster and its hosts, in pieces. Raises Unavailable if the store closes meanwhile.
+    """Return the text for the cluster and its hosts. Raises Unavailable if the store closes meanwhile.
 
     Each `asyncio.sleep(0)`, here and in the helpers, lets the event loop run other work.
     """
@@ -147,7 +131,7 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
             page.add(_service_address_samples(coordinator, overview))
         if record.bootstrapped:
             page.add(_recovery_samples(overview, cluster.etcd_snapshots))
-    return page.pieces()
+    return [await asyncio.to_thread(page.text)]
 
 
 async def _add_hosts(

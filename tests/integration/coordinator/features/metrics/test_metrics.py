@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import json
 import socket
 import ssl
@@ -11,6 +12,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc.aio
 import httpx
@@ -33,7 +35,7 @@ from kubefort.system.supervisor import Supervisor
 from kubefort.v1 import control_pb2, fleet_pb2
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.metrics import endpoint
+from kubefort_coordinator.features.metrics import collect, endpoint
 from kubefort_coordinator.features.metrics.endpoint import Endpoint
 from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
 from kubefort_coordinator.lifecycle.replication.replica import move
@@ -58,6 +60,9 @@ class Served:
                 file.flush()
                 context.load_cert_chain(file.name)
         return context
+
+    async def connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        return await asyncio.open_connection("127.0.0.1", self.endpoint.port, ssl=self.context(self.loopback.operator))
 
     async def get(self, who: Identity | None, path: str = "/metrics", method: str = "GET", **headers: str) -> Any:
         async with httpx.AsyncClient(verify=self.context(who), trust_env=False, timeout=LONG) as client:
@@ -185,12 +190,9 @@ async def test_idle_and_malformed_clients_do_not_lock_out_a_scrape(served: Serve
             client.send((b"", b"\x16", b"GET /metrics HTTP/1.1\r\n\r\n")[number % 3])
             await asyncio.sleep(0)
         for request in (b"\0\r\n\r\n", b"GET /" + b"a" * 20_000):
-            reader, writer = await asyncio.open_connection(
-                "127.0.0.1", port, ssl=served.context(served.loopback.operator)
-            )
+            reader, writer = await served.connect()
             writer.write(request)
-            with contextlib.suppress(ConnectionError):
-                assert await within(LONG, reader.read()) == b""
+            assert (await within(LONG, reader.read())).startswith(b"HTTP/1.1 400 ")
             writer.transport.abort()
         assert (await served.get(served.loopback.operator)).status_code == 200
         handlers = [each for each in asyncio.all_tasks() if "Endpoint._handle" in repr(each.get_coro())]
@@ -205,6 +207,80 @@ async def test_taken_port_is_retried(loopback: Loopback) -> None:
         taken.close()
         await within(LONG, served.endpoint.listening.wait())
         assert (await served.get(loopback.operator)).status_code == 200
+
+
+async def test_a_connection_carries_one_request(served: Served) -> None:
+    """Each scrape then has a handshake of its own, against the current CAs."""
+    reader, writer = await served.connect()
+    writer.write(2 * b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n")
+    assert (await within(LONG, reader.read())).count(b"HTTP/1.1 200 OK") == 1
+    writer.transport.abort()
+
+
+async def test_the_status_is_one_line_for_a_client_that_speaks_http_1_0(served: Served) -> None:
+    await node(served.loopback)
+    reader, writer = await served.connect()
+    writer.write(b"GET /replica HTTP/1.0\r\n\r\n")
+    head = await within(LONG, reader.readuntil(b"\r\n\r\n"))
+    assert head.split()[1] == b"200"
+    assert isinstance(json.loads(await within(LONG, reader.readuntil(b"\n"))), dict)
+    writer.transport.abort()
+
+
+async def test_a_large_response_arrives_whole_with_and_without_compression(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = b"".join(b"m %d\n" % number for number in range(400_000))
+    monkeypatch.setattr(collect, "fleet", AsyncMock(return_value=[text]))
+    for encoding in ("gzip", "identity"):
+        response = await served.get(served.loopback.operator, **{"Accept-Encoding": encoding})
+        assert response.headers.get("Content-Encoding", "identity") == encoding
+        assert response.content.endswith(text)
+
+
+async def test_a_scrape_that_overruns_is_closed_and_holds_up_no_other(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    collecting = asyncio.Event()
+    deadline = asyncio.timeout(None)
+
+    async def hang(_: object) -> None:
+        collecting.set()
+        await asyncio.Event().wait()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(collect, "fleet", hang)
+        timeout = asyncio.timeout
+        patch.setattr(
+            asyncio, "timeout", lambda seconds: deadline if seconds == endpoint.SCRAPE_S else timeout(seconds)
+        )
+        reader, writer = await served.connect()
+        writer.write(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n")
+        await within(LONG, collecting.wait())
+    deadline.reschedule(0)
+    assert await within(LONG, reader.read()) == b""
+    writer.transport.abort()
+    assert (await served.get(served.loopback.operator)).status_code == 200
+
+
+async def test_an_operator_with_too_many_connections_loses_the_newest(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    collecting, may_finish = asyncio.Event(), asyncio.Event()
+
+    async def slowly(_: object) -> list[bytes]:
+        collecting.set()
+        await may_finish.wait()
+        return []
+
+    monkeypatch.setattr(collect, "fleet", slowly)
+    monkeypatch.setattr(endpoint, "SCRAPER", dataclasses.replace(endpoint.SCRAPER, connections=1))
+    first = asyncio.create_task(served.get(served.loopback.operator))
+    await within(LONG, collecting.wait())
+    with pytest.raises(httpx.TransportError):
+        await served.get(served.loopback.operator)
+    may_finish.set()
+    assert (await first).status_code == 200
 
 
 async def test_setup_renews_and_exports_only_a_viewers_key(served: Served, tmp_path: Path) -> None:

@@ -59,5 +59,5 @@ def test_the_reference_lists_every_metric_and_promtool_accepts_it() -> None:
         f"| `{each.name}` | {', '.join(f'`{label}`' for label in each.labels)} | {each.help} |" for each in catalog.ALL
     ]
     assert all(each.kind == ("counter" if each.name.endswith("_total") else "gauge") for each in catalog.ALL)
-    text = b"".join(collect.Page().add(metric.sample(1, *metric.labels) for metric in catalog.ALL).pieces())
+    text = collect.Page().add(metric.sample(1, *metric.labels) for metric in catalog.ALL).text()
     promtool("check", "metrics", stdin=text.decode())
