@@ -59,6 +59,7 @@ from kubefort_coordinator.lifecycle.backups.backup_coverage import Receipt
 from kubefort_coordinator.lifecycle.backups.records import SnapshotRecord
 from kubefort_coordinator.lifecycle.backups.snapshots_s3 import LastUpload, LocalBackup
 from kubefort_coordinator.lifecycle.replication.etcd_store import Change, Head
+from kubefort_coordinator.lifecycle.rollout.records import DoneBatch, RolloutRecord
 from kubefort_coordinator.lifecycle.rollout.rules.health import BatchBaseline, WorkloadBaseline
 from kubefort_coordinator.registry import FEATURES
 
@@ -106,7 +107,9 @@ DOCUMENTS: dict[str, Any] = {
     "store/request": documents.CSRRecord,
     "store/operation": documents.OperationRecord,
     "store/phase": PhaseState,
-    "store/stakes": BatchBaseline,
+    "store/rollout": RolloutRecord,
+    "store/done-batch": DoneBatch,
+    "store/batch-baseline": BatchBaseline,
     "store/workload-baseline": WorkloadBaseline,
     "store/addon": AddonRecord,
     "store/snapshot": SnapshotRecord,

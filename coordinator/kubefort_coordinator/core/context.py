@@ -13,7 +13,6 @@ from kubefort.system.paths import BEFORE_MIGRATION, DATABASE, ENROLMENT_PORT, FL
 
 from kubefort_coordinator.core.agents.budgets import HostBudgets
 from kubefort_coordinator.core.agents.connectivity_results import ConnectivityResults
-from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.agents.pacing import Pacing
 from kubefort_coordinator.core.agents.questions import Questions
 from kubefort_coordinator.core.agents.sessions import AgentSessions
@@ -97,7 +96,6 @@ class Coordinator:
         self.terms = Terms(self.records, self.publisher, self.routes, self.events, lambda: self.clock())
 
         self._api_connections = Connections()
-        self.node_sample = NodeSample()
         self.pacing = Pacing(self.records)
         self.sessions = AgentSessions(self.changed, clock, self.pacing.of)
         self.budgets: defaultdict[str, HostBudgets] = defaultdict(HostBudgets)

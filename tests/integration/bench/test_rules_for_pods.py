@@ -9,7 +9,8 @@ import pytest
 from kubefort.model.settings.cluster import RebootSchedule
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient
 from kubefort_coordinator.features.reboot import schedule
-from kubefort_coordinator.lifecycle.rollout import cordon
+from kubefort_coordinator.lifecycle.rollout import cordon, records
+from kubefort_coordinator.lifecycle.upgrade.node_phases import UpgradeNodes
 from kubefort_coordinator.lifecycle.workloads import eviction as api_drain
 
 from tests.bench import busy
@@ -196,6 +197,30 @@ def test_a_host_whose_last_pod_arises_in_its_drain_is_postponed(
     assert (sorted(drained[:2]), drained[2:]) == (["w001", "w002"], ["w003", "w001"])
     assert (site.events("DrainPostponed"), site.cluster.emptied) == ([("DrainPostponed", "w001")], set())
     assert site.cordoned() == []
+
+
+def test_a_reworded_title_does_not_change_what_a_resumed_rollout_does(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = site.deploy_on("w001", "w003", is_local=True)
+    site.deploy_on("w001", "w001")
+    site.simulation.command(*UPGRADE, *SHORT)
+    site.until(lambda: "w001" in site.cordoned())
+    site.cluster.exit_container(site.pods(key, "w003")[0], restart_after_s=3600.0)
+    site.until(lambda: site.is_at("upgrade-nodes", "w002"))
+    paused = site.end("operation", "pause", site.state.id)
+    stored = records.load_progress(site.simulation.coordinator.records, paused.id, "")
+    assert (paused.status, stored.active, stored.put_off) == ("paused", ("w002",), ("w001",))
+
+    monkeypatch.setattr(UpgradeNodes, "title", "Reworded")
+    site.simulation.crash_coordinator()
+    ended = site.end("operation", "resume", paused.id)
+
+    assert (ended.status, ended.error) == ("succeeded", "")
+    assert [(phase.name, phase.host) for phase in ended.phases] == [(phase.name, phase.host) for phase in paused.phases]
+    assert ended.phases[0] == paused.phases[0], "it has not started over"
+    assert [host for _, host in site.events("Cordoned") if host in WORKERS] == ["w001", "w002", "w003", "w001"]
+    assert records.load_progress(site.simulation.coordinator.records, paused.id, "") is None
 
 
 def test_a_host_that_cannot_be_uncordoned_is_not_postponed(site: Site) -> None:

@@ -12,7 +12,8 @@ import msgspec
 import pytest
 from kfctl.api import credentials
 from kubefort.config.loader import ClusterFile
-from kubefort.migrations import chain, v2
+from kubefort.migrations import chain, v2, v3
+from kubefort.migrations.documents import edit
 from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.operations.restore import RestoreRequest
@@ -28,10 +29,14 @@ from kubefort_agent.system.facts import HostFacts
 from kubefort_coordinator import main
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
+from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE
 from kubefort_coordinator.lifecycle.backups import backup_coverage, backup_file
 from kubefort_coordinator.lifecycle.restore import prepare
+from kubefort_coordinator.lifecycle.rollout import pods_gate
+from kubefort_coordinator.lifecycle.rollout import records as rollout_records
+from kubefort_coordinator.lifecycle.rollout.progress import Progress
 from kubefort_coordinator.lifecycle.workloads.owners import PodOwner
 
 from tests.explore.simulation import Simulation
@@ -172,6 +177,77 @@ def test_the_paused_upgrade_finishes(frozen: FrozenCluster, tmp_path: Path, *, b
         assert simulation.kubernetes is not None
         assert simulation.kubernetes.get("daemonsets", "test-network", "kube-system")
         assert simulation.kubernetes.get("configmaps", "greeting", "default")
+
+
+class WithSplit(FrozenCluster):
+    """As if the paused upgrade had planned w2 before w1, and had then postponed it. Its phases are the same."""
+
+    def unpack(self, target: Path) -> None:
+        super().unpack(target)
+        with contextlib.closing(SqliteStore(target / f"cp1{paths.DATABASE}")) as store:
+            for _, operation in edit(store, "operation", self.reported["operations"][-1]["id"]):
+                operation["arguments"]["hosts"] = operation["hosts"] = ["cp1", "w2", "w1"]
+                operation["arguments"]["splits"] = [
+                    {"step": "Drain and upgrade w2 to v1.36.2", "first": [], "last": ["w2"]}
+                ]
+
+
+@for_each_format
+def test_a_paused_upgrade_with_a_split_changes_only_the_remaining_host(format: int, tmp_path: Path) -> None:
+    with revived(WithSplit(format, "sqlite"), tmp_path) as simulation:
+        simulation.settle()
+        paused = simulation.operations[-1]
+        records = simulation.coordinator.records
+        expected = Progress(done=(("cp1",),), active=("w1",), put_off=("w2",), postponed=("w2",))
+        assert rollout_records.load_progress(records, paused.id, "") == expected
+        assert "dns" in rollout_records.of(records, paused.id).passed_steps["w1"]
+        assert pods_gate.BATCH_BASELINES.get(records, "upgrade").pod_counts
+        old_events = len(records.store.events())
+
+        simulation.kfctl("operation", "resume", paused.id)
+        simulation.settle()
+
+        ended = simulation.operations[-1]
+        assert (ended.id, ended.status, ended.error) == (paused.id, "succeeded", "")
+        assert [phase.host for phase in ended.phases if phase.name == "upgrade-nodes"] == ["cp1", "w1", "w2"]
+        new_events = [json.loads(body) for _, body in records.store.events()[old_events:]]
+        assert [event["host"] for event in new_events if event["reason"] == "Cordoned"] == ["w2"]
+        if format > 1:  # format 1 had fewer phases, so its upgrade checks each host again
+            finished = [phase for phase in paused.phases if phase.host in ("cp1", "w1")]
+            assert [phase for phase in ended.phases if phase.host in ("cp1", "w1")] == finished
+        assert {host.kubelet(0.0).version for host in simulation.hosts} == {"v1.36.2"}
+        simulation.promises.check()
+
+
+def test_each_rollout_of_a_rotation_of_format_2_keeps_its_batches(tmp_path: Path) -> None:
+    def rollout(*batches: list[str], status: str) -> list[dict[str, Any]]:
+        phases: list[dict[str, Any]] = [{"name": "record-health"}]
+        for batch in batches:
+            phases += [{"name": "gate", "batch": batch}, {"name": "apply-key-step", "batch": batch}]
+        del phases[1]  # the first batch has no gate
+        return [phase | {"title": "", "status": status} for phase in [*phases, {"name": "gate"}]]
+
+    batches = (["a"], ["b"], ["c", "d"])
+    phases = rollout(*batches, status="done") + rollout(*batches, status="pending")
+    state = {"id": "rotate-1", "kind": "rotate", "title": "", "status": "paused", "phases": phases}
+    arguments = {"splits": [{"step": "", "first": [], "failed": True}]}
+    operation = {"state": state, "arguments": arguments, "gaveWay": True, "paced": True, "soakedS": 60.0}
+    with contextlib.closing(SqliteStore(tmp_path / "store.db")) as store:
+        store.put("operation", "rotate-1", json.dumps(operation).encode())
+        store.put("phase", "rotate-1/10", json.dumps(phases[10] | {"status": "failed"}).encode())
+        for name in "abcd":
+            store.put("host", name, b'{"role": "worker"}')
+        v3.migrate_store(store)
+        records = Records(store)
+
+        assert records.require_operation("rotate-1").overtaken
+        rollout_record = rollout_records.of(records, "rotate-1")
+        assert (rollout_record.starts_with_one_host, rollout_record.soaked_s) == (False, 60.0)
+        assert [rollout_records.load_progress(records, "rotate-1", stage) for stage in ("accept", "use", "drop")] == [
+            None,
+            Progress(done=(("a",), ("b",)), active=("c", "d")),
+            Progress(done=(("a",),), active=("b",), next_size=2),
+        ]
 
 
 @for_each_format

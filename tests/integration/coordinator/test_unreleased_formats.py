@@ -29,6 +29,7 @@ from kubefort_coordinator.core.state.store.sqlite import SqliteStore
 from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE
 from kubefort_coordinator.lifecycle.backups import backup_coverage, backup_file, snapshots
 from kubefort_coordinator.lifecycle.replication.etcd_store import EtcdStore
+from kubefort_coordinator.lifecycle.rollout import records as rollout_records
 from kubefort_coordinator.main import restore_backup
 from kubefort_coordinator.registry import FEATURES
 
@@ -268,7 +269,7 @@ def test_a_baseline_with_unready_workloads_opens(tmp_path: Path) -> None:
         records = coordinator.records
         for kept in (
             records.require_cluster().health_baseline,
-            records.require_operation("upgrade-10").tolerated_problems,
+            rollout_records.of(records, "upgrade-10").tolerated_problems,
         ):
             assert msgspec.to_builtins(kept) == {"nodes": ("w2",)}
 

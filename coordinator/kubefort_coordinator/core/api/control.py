@@ -32,7 +32,7 @@ from kubefort_coordinator.core.api.authorization import CALLER
 from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import node_zones, planner
+from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.core.engine.operation import with_live_warnings
 from kubefort_coordinator.core.engine.progress import differences
 from kubefort_coordinator.core.engine.runner import Runner
@@ -72,7 +72,6 @@ class Control(ControlServiceServicer):
             return wire.StartOperationResponse(operation=document.encode(unchanged))
         if not request.dry_run:
             await kind.admission.require_consent(arguments, self._coordinator)
-        await node_zones.refresh_for(arguments, self._coordinator)
         operator = f"operator/{CALLER.get().name}"
         state = await off_loop.run(
             lambda: self._runner.begin(request.kind, arguments, dry_run=request.dry_run, requested_by=operator)
@@ -91,7 +90,6 @@ class Control(ControlServiceServicer):
         arguments = decode_request(request.arguments, plan_type.arguments, f"arguments of {request.kind}")
         if plan_type.refresh_state:
             await plan_type.refresh_state(self._coordinator)
-        await node_zones.refresh_for(arguments, self._coordinator)
         live_warnings = await plan_type.live_warnings(arguments, self._coordinator) if plan_type.live_warnings else ()
         if request.dry_run:
             plan = await planner.preview(plan_type, arguments, self._runner, self._coordinator)

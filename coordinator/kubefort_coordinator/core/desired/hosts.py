@@ -45,7 +45,7 @@ class HostQueries:
         return any(self._delays_repairs(operation) for operation in self._records.running())
 
     def _delays_repairs(self, operation: OperationRecord) -> bool:
-        if operation.deferred or operation.gave_way:  # it has not started yet, or has let a repair go first
+        if operation.deferred or operation.overtaken:  # it has not started yet, or has let a repair go first
             return False
         if self.is_worker_join(operation) or operation.state.kind == "drain":
             return False

@@ -70,7 +70,7 @@ class ConflictResolver:
 
     def _may_overtake(self, later: OperationRecord, earlier: OperationRecord) -> bool:
         """Return whether `later` is queued behind `earlier`, and should go first instead."""
-        if later.state.id in self._executing or later.gave_way:
+        if later.state.id in self._executing or later.overtaken:
             return False
         if not self._gives_way(earlier, later.state.kind) or not self._are_in_conflict(earlier, later):
             return False
@@ -96,7 +96,7 @@ class ConflictResolver:
         return self._is_queued(running) or only_waits(running.state, self._coordinator.clock())
 
     def _is_queued(self, running: OperationRecord) -> bool:
-        if running.gave_way:
+        if running.overtaken:
             return True
         return running.state.id not in self._executing and self.operation_ahead(running) is not None
 

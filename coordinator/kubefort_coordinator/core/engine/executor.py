@@ -6,22 +6,32 @@ The start and end of each phase are journalled. What a phase waits for is kept o
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Literal
 
 from kubefort.errors import KubefortError, Unavailable, describe_bug
 from kubefort.model.document import Document
-from kubefort.model.operations.operation import OperationState, PhaseState, RolloutOptions, Split
+from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.text import printable_lines
 from kubefort.system import log
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import journal, node_zones, queue
+from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, require_kind
-from kubefort_coordinator.core.engine.phase import Done, Outcome, Pause, Paused, Phase, Postponed, Wait, Withdrawn
+from kubefort_coordinator.core.engine.phase import (
+    OPERATION_ID,
+    Done,
+    Outcome,
+    Pause,
+    Paused,
+    Phase,
+    Replan,
+    Wait,
+    Withdrawn,
+)
 from kubefort_coordinator.core.engine.progress import NOT_WAITING, Progress
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util import off_loop
@@ -97,8 +107,10 @@ class Executor:
     async def execute(self, id: str) -> None:
         """Run the remaining phases of an operation, and journal how it ends.
 
-        If a rollout changes its batches, this returns with the operation still running. The runner then calls it again.
+        If a phase has the rest planned again, this returns with the operation still running. The runner then calls it
+        again, in a new task.
         """
+        OPERATION_ID.set(id)
         record = self._records.require_operation(id)
         try:
             kind = require_kind(self._kinds, record.state.kind)
@@ -128,7 +140,7 @@ class Executor:
 
         For `request`, see OperationRecord.
         """
-        with self._coordinator.publisher.transaction():
+        with OPERATION_ID.set(state.id), self._coordinator.publisher.transaction():
             kind.lifecycle.on_begin(arguments, self._coordinator)
             state = journal.with_plan(state, kind.phases(arguments, self._coordinator))
             record = OperationRecord(state, journal.stored(arguments), kind.hosts(arguments), request=request)
@@ -147,7 +159,7 @@ class Executor:
             check(arguments, self._coordinator)
 
     async def _start_or_revalidate(self, kind: OperationType[Any], record: OperationRecord) -> OperationRecord:
-        """Start an operation that has yet to begin, or revalidate one that has given way. Return its new record."""
+        """Start an operation that has yet to begin, or revalidate one that was overtaken. Return its new record."""
         id = record.state.id
         arguments = journal.arguments_of(record, kind.arguments)
         replanning = kind.replanning
@@ -156,12 +168,12 @@ class Executor:
         has_yet_to_begin = record.deferred or record.withdrawn
         if has_yet_to_begin or must_begin_again:
             await queue.wait_for_agents(self._coordinator)
-            await node_zones.refresh_for(arguments, self._coordinator)
+            await kind.admission.refresh_state(self._coordinator)
             await off_loop.run(lambda: self._start_journalled(kind, self._records.require_operation(id)))
             record = self._records.require_operation(id)
-        if record.gave_way:
+        if record.overtaken:
             await off_loop.run(partial(self.revalidate, record))
-            record = replace(self._records.require_operation(id), gave_way=False)
+            record = replace(self._records.require_operation(id), overtaken=False)
             self._records.put_operation(record)
         return record
 
@@ -174,8 +186,7 @@ class Executor:
         if not are_all_hosts_removed:
             arguments = kind.admission.resolve(arguments, self._coordinator)
             kind.admission.check(arguments, self._coordinator)
-        warnings = kind.preview.warnings(arguments, self._coordinator)
-        state = replace(record.state, warnings=(*warnings, *node_zones.warnings(arguments, self._coordinator)))
+        state = replace(record.state, warnings=kind.preview.warnings(arguments, self._coordinator))
         self.start(kind, arguments, state, record.request)
 
     def _plan_phases(self, kind: OperationType[Any], record: OperationRecord) -> tuple[Phase, ...]:
@@ -191,12 +202,25 @@ class Executor:
         phases = kind.phases(arguments, self._coordinator)
         if is_replanned or _names_and_hosts(phases) != _names_and_hosts(record.state.phases):
             # The cluster or Kubefort has changed. Starting over is safe, because phases are idempotent.
-            journal.update(self._records, record, phases=journal.of_phases(phases))
+            states = journal.of_phases(phases)
+        else:
+            states = journal.carried_over(record.state.phases, journal.of_phases(phases))
+        journal.update(self._records, record, phases=states)
 
-        has_growing_batches = isinstance(arguments, RolloutOptions) and not arguments.max_unavailable
-        # `paced` is set once the batches have been made to grow from one host, and cleared when the rollout stops.
-        if has_growing_batches and not record.paced:
-            return self._start_with_one_host(record.state.id, phases)
+        id = record.state.id
+        while change := kind.replanning.before_phases(self._records.require_operation(id), phases, self._coordinator):
+            phases = self._replan(id, change)
+        return phases
+
+    def _replan(self, id: str, change: Callable[[], None]) -> tuple[Phase, ...]:
+        """Make a change from which other phases follow, and journal and return those. What is done stays done."""
+        with self._records.transaction():
+            change()
+            record = self._records.require_operation(id)
+            kind = require_kind(self._kinds, record.state.kind)
+            phases = kind.phases(journal.arguments_of(record, kind.arguments), self._coordinator)
+            states = journal.carried_over(record.state.phases, journal.of_phases(phases))
+            journal.update(self._records, record, phases=states)
         return phases
 
     # Running a phase
@@ -218,8 +242,11 @@ class Executor:
         LOG.info(phase.title, operation=id, phase=phase.name)
         try:
             outcome = await self._repeat_while_waiting(id, phase)
-        except Postponed as postponed:
-            self._postpone(id, position, phase, postponed.host)
+        except Replan as replan:
+            with self._records.transaction():
+                self._clear_wait(id)
+                journal.update_phase(self._records, id, position, status="pending")
+                self._replan(id, replan.change)
             return False
 
         # None means that an operator has paused a phase that only guards. It runs again after a resume.
@@ -232,11 +259,10 @@ class Executor:
             return False
         now = self._coordinator.clock()
         with self._records.transaction():
-            # A split changes the remaining batches, and with them the list of phases.
-            if outcome.split:
-                self._split(id, outcome.split)
+            if outcome.replan:
+                self._replan(id, outcome.replan)
             journal.update_phase(self._records, id, position, status="done", ended=now, warnings=outcome.warnings)
-        return outcome.split is None
+        return outcome.replan is None
 
     async def _repeat_while_waiting(self, id: str, phase: Phase) -> Done | Pause | None:
         """Run a phase again after each change, until it no longer waits. Raises KubefortError after its deadline.
@@ -246,7 +272,7 @@ class Executor:
         coordinator = self._coordinator
         record = self._records.require_operation(id)
         deadline = _PhaseDeadline(phase.deadline, used_s=record.timers.get(DEADLINE, 0.0), now=coordinator.monotonic())
-        coordinator.timers.continue_bounds(_hosts_of(phase), record.timers)
+        coordinator.timers.continue_bounds(phase.hosts, record.timers)
         self._progress.waiting_since[id] = record.waiting_since
         while True:
             changes_seen = coordinator.changed.count
@@ -303,7 +329,7 @@ class Executor:
 
         # A planned wait, such as for a maintenance window, leaves the next leader the whole deadline.
         used_s = 0.0 if wait.planned else deadline.used_s
-        self._journal_timers(id, {DEADLINE: used_s, **self._coordinator.timers.bounds(_hosts_of(phase))})
+        self._journal_timers(id, {DEADLINE: used_s, **self._coordinator.timers.bounds(phase.hosts)})
 
         if wait.planned or is_download_queued:
             self._set_waiting_since(id, NOT_WAITING)
@@ -340,50 +366,6 @@ class Executor:
         if record.timers != rounded:
             self._records.put_operation(replace(record, timers=rounded))
 
-    # Changing the batches of a rollout
-
-    def _start_with_one_host(self, id: str, phases: tuple[Phase, ...]) -> tuple[Phase, ...]:
-        """Make the batches of a rollout grow from the first host that has yet to change, and return its new phases."""
-        record = self._records.require_operation(id)
-        if not any(len(phase.batch) > 1 for phase in phases):
-            return phases
-        with self._records.transaction():
-            self._records.put_operation(replace(record, paced=True))
-            for phase, state in zip(phases, record.state.phases, strict=True):
-                if state.status == "done":
-                    continue
-                if unchanged_hosts := phase.unchanged(self._coordinator):
-                    # The hosts whose change has begun stay together. The others follow as after a failure.
-                    begun_hosts = tuple(name for name in phase.batch if name not in unchanged_hosts)
-                    return self._split(id, Split(step=phase.title, first=begun_hosts, failed=True))
-        return phases
-
-    def _postpone(self, id: str, position: int, phase: Phase, host: str) -> None:
-        """Move a host from the batch of the running phase to the end of its group. The rest of the batch goes on."""
-        rest_of_batch = tuple(name for name in phase.batch if name != host)
-        with self._records.transaction():
-            self._clear_wait(id)
-            journal.update_phase(self._records, id, position, status="pending")
-            self._split(id, Split(step=phase.title, first=rest_of_batch, last=(host,)))
-            if not rest_of_batch:
-                # Undo what prepared the host, such as the move of the virtual IP.
-                kind = require_kind(self._kinds, self._records.require_operation(id).state.kind)
-                kind.lifecycle.on_end(self._coordinator)
-
-    def _split(self, id: str, split: Split) -> tuple[Phase, ...]:
-        """Journal that a rollout has changed a batch, and return its new phases."""
-        record = self._records.require_operation(id)
-        kind = require_kind(self._kinds, record.state.kind)
-        arguments = journal.arguments_of(record, kind.arguments)
-        arguments = replace(arguments, splits=(*arguments.splits, split))
-        phases = kind.phases(arguments, self._coordinator)
-        states = journal.after_split(record.state.phases, journal.of_phases(phases))
-        # A split that leaves all batches as they were is not kept in the arguments.
-        if _batches(states) != _batches(record.state.phases):
-            record = replace(record, arguments=journal.stored(arguments))
-        journal.update(self._records, record, phases=states)
-        return phases
-
     # Ending an operation
 
     def end(
@@ -391,7 +373,7 @@ class Executor:
     ) -> None:
         """Journal the end of an operation, with these further `changes` to its state. A success advances its queue."""
         kind = self._kinds.get(record.state.kind)
-        with self._records.transaction():
+        with OPERATION_ID.set(record.state.id), self._records.transaction():
             journal.update(self._records, record, status=status, ended=self._coordinator.clock(), **changes)
             if kind is not None and not record.deferred:
                 kind.lifecycle.on_end(self._coordinator)
@@ -411,8 +393,7 @@ class Executor:
 
     def _stop(self, id: str, error: KubefortError, status: Literal["failed", "paused"]) -> None:
         """End an operation because of an error, mark its running phase as failed, and record an event."""
-        # After a resume, the batches grow from one host again, and a gate's soak time starts again.
-        record = replace(self._records.require_operation(id), paced=False, soaked_s=0.0)
+        record = self._records.require_operation(id)
         now = self._coordinator.clock()
         phases = tuple(
             replace(phase, status="failed", ended=now) if phase.status == "running" else phase
@@ -424,13 +405,5 @@ class Executor:
         self._coordinator.events.record("", reason, f"{record.state.title}: {error.message}", warning=True)
 
 
-def _hosts_of(phase: Phase) -> tuple[str, ...]:
-    return phase.batch or (phase.host,)
-
-
 def _names_and_hosts(phases: Iterable[Phase | PhaseState]) -> list[tuple[str, str]]:
     return [(phase.name, phase.host) for phase in phases]
-
-
-def _batches(phases: Iterable[PhaseState]) -> list[tuple[str, tuple[str, ...]]]:
-    return [(phase.host, phase.batch) for phase in phases]

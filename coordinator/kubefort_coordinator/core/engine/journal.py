@@ -11,6 +11,7 @@ from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.operations.phases import with_phases
 from kubefort.model.text import printable_lines
 
+from kubefort_coordinator.core.engine.operation import OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.documents import OperationRecord
@@ -62,14 +63,14 @@ def without_consent(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return remaining
 
 
-def find_same(records: Records, kind: str, arguments: Document) -> OperationRecord | None:
+def find_same(records: Records, kind: OperationType[Any], arguments: Document) -> OperationRecord | None:
     """Return the newest started operation of this kind with the same arguments (see `_comparable`), if any."""
-    wanted = _comparable(arguments)
+    wanted = _comparable(kind.resumption.identity(arguments))
     for record in reversed(records.operations()):
-        if record.state.kind != kind or record.deferred:
+        if record.state.kind != kind.name or record.deferred:
             continue
         with contextlib.suppress(msgspec.ValidationError):  # unreadable history is not the same request
-            if _comparable(arguments_of(record, type(arguments))) == wanted:
+            if _comparable(kind.resumption.identity(arguments_of(record, type(arguments)))) == wanted:
                 return record
     return None
 
@@ -77,26 +78,22 @@ def find_same(records: Records, kind: str, arguments: Document) -> OperationReco
 def _comparable(request: Document) -> dict[str, Any]:
     """Return arguments as JSON data, without what may differ between two identical requests.
 
-    That is the consent to the losses of drains, the order of hosts, which follows the VIP, the splits of batches,
-    the zones, which a kubelet can change, and the hosts that have yet to get new defaults.
+    That is the consent to the losses of drains, and the order of hosts, which follows the VIP.
     """
     # Another version of Kubefort may have journalled a default that this one omits.
     arguments = msgspec.json.decode(encode_request(request), type=dict[str, Any])
     comparable = without_consent(arguments)
     comparable.setdefault("drain", {})  # a drain that has only a consent equals one without any setting
     comparable["hosts"] = sorted(arguments.get("hosts", ()), key=str)
-    comparable["splits"] = ()
-    comparable["zones"] = {}
-    comparable["newDefaults"] = ()
     return comparable
 
 
-def replace_consent(records: Records, id: str, request: Document) -> None:
-    """Give an operation the consent of a `request` that `find_same` has matched with it, in place of its own."""
+def with_consent(record: OperationRecord, request: Document) -> OperationRecord:
+    """Return an operation with the consent of a `request` that `find_same` has matched with it, in place of its own."""
     drain = stored(request).get("drain")
-    if drain is not None:
-        record = records.require_operation(id)
-        records.put_operation(msgspec.structs.replace(record, arguments=record.arguments | {"drain": drain}))
+    if drain is None:
+        return record
+    return msgspec.structs.replace(record, arguments=record.arguments | {"drain": drain})
 
 
 def resume_blocker(records: Records, record: OperationRecord) -> str | None:
@@ -204,7 +201,7 @@ def _expired_ids(operations: Sequence[OperationRecord]) -> set[str]:
 def of_phases(phases: Iterable[Phase]) -> tuple[PhaseState, ...]:
     """Return phases in the form in which they are journalled before they start."""
     return tuple(
-        PhaseState(phase.name, printable_lines(phase.title), host=phase.host, batch=() if phase.host else phase.batch)
+        PhaseState(phase.name, printable_lines(phase.title), host=phase.host, batch=() if phase.host else phase.hosts)
         for phase in phases
     )
 
@@ -215,26 +212,26 @@ def with_plan(state: OperationState, phases: Sequence[Phase]) -> OperationState:
     return msgspec.structs.replace(state, phases=of_phases(phases), warnings=(*state.warnings, *warnings))
 
 
-def after_split(old: Sequence[PhaseState], new: Sequence[PhaseState]) -> tuple[PhaseState, ...]:
-    """Return the `new` phases of a rollout whose batches have changed, with the progress that the `old` ones made."""
+def carried_over(old: Sequence[PhaseState], new: Sequence[PhaseState]) -> tuple[PhaseState, ...]:
+    """Return the `new` phases of an operation that was planned again, with the progress that the `old` ones made."""
     phases = list(new)
     for position, (old_phase, new_phase) in enumerate(zip(old, new, strict=False)):
-        if _keeps_progress(old_phase, new_phase):
+        if old_phase.name != new_phase.name:
+            continue
+        if (old_phase.host, old_phase.batch) == (new_phase.host, new_phase.batch):
+            phases[position] = old_phase
+        elif old_phase.status == "running" or (old_phase.status == "done" and _covers(old_phase, new_phase)):
             phases[position] = msgspec.structs.replace(
                 old_phase, title=new_phase.title, host=new_phase.host, batch=new_phase.batch
             )
     return tuple(phases)
 
 
-def _keeps_progress(old: PhaseState, new: PhaseState) -> bool:
-    """Return whether a phase takes over the status of the one that had its position before a split."""
-    if old.status == "running":
-        return old.name == new.name
-    if old.status == "done":
-        new_hosts = set(new.batch or (new.host,))
-        is_for_part_of_batch = old.name == new.name and new_hosts < set(old.batch)
-        return is_for_part_of_batch or old.title == new.title
-    return False
+def _covers(old: PhaseState, new: PhaseState) -> bool:
+    """Return whether `old` has acted on all hosts of `new`. A phase without hosts acts on the whole cluster."""
+    if not old.host and not old.batch:
+        return True
+    return set(new.batch or (new.host,)) <= set(old.batch or (old.host,))
 
 
 def update_phase(records: Records, id: str, position: int, **changes: object) -> None:

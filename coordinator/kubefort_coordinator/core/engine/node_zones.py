@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.names import ZONE
 from kubefort.kubeadm.upgrades import max_unavailable_count
-from kubefort.model.document import Document
 from kubefort.model.operations.operation import UNLABELED, RolloutOptions
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system import log
@@ -36,12 +35,6 @@ class NodeZones:
 
     by_worker: dict[str, str] | None = None
     has_failed: bool = False
-
-
-async def refresh_for(arguments: Document, coordinator: Coordinator) -> None:
-    """Read the zones if these are the arguments of a rollout."""
-    if isinstance(arguments, RolloutOptions):
-        await refresh(coordinator)
 
 
 async def refresh(coordinator: Coordinator) -> None:
@@ -79,9 +72,9 @@ async def _read(api: KubernetesClient, workers: Collection[str]) -> dict[str, st
     return zone_by_worker
 
 
-def warnings(arguments: Document, coordinator: Coordinator) -> tuple[str, ...]:
+def warnings(arguments: RolloutOptions, coordinator: Coordinator) -> tuple[str, ...]:
     """Return a warning if the last `refresh` has failed, and a batch of this rollout can have several workers."""
-    if not isinstance(arguments, RolloutOptions) or not coordinator.memory(NodeZones).has_failed:
+    if not coordinator.memory(NodeZones).has_failed:
         return ()
     workers = _workers(coordinator).intersection(arguments.hosts)
     if len(workers) < 2 or max_unavailable_count(arguments.max_unavailable, len(workers)) < 2:

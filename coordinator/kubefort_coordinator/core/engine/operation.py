@@ -6,7 +6,7 @@ A type must have a name, arguments, a title and phases. Everything else is an op
     Preview      what the operator is told before it starts
     Lifecycle    changes to the coordinator state when it begins and ends
     Resumption   how it continues after it has stopped
-    Replanning   how it follows hosts that are removed or added meanwhile
+    Replanning   how its phases follow what has changed since they were planned
     Precedence   exceptions to the order that follows from its `needs`
 """
 
@@ -53,13 +53,15 @@ async def _nothing_to_report(arguments: Document, coordinator: Coordinator) -> t
 class Admission[A: Document]:
     """Decides whether a request starts an operation. The members are called in this order.
 
-    The first three may query the cluster, and are called only for an operator's request. The others change nothing.
+    The first three may query the cluster, and are called for an operator's request. The others change nothing.
 
     Attributes:
-        refresh_state: Brings what the coordinator knows about the cluster up to date.
+        refresh_state: Brings what the coordinator knows about the cluster up to date. It is called again before an
+            operation starts from a queue, or begins again.
         is_satisfied_live: Does the part of `check` and `is_satisfied` that requires a query.
         require_consent: Raises if the request lacks a flag for what it would lose. A dry run skips it.
         resolve: Returns the arguments to journal, with the hosts and their order filled in.
+        unattended: Returns the resolved arguments of an operation that no operator has requested.
         check: Raises if the operation must not start. For slow work, see util.off_loop.
         is_satisfied: Returns whether the cluster is already in the requested state, so that no operation is needed.
     """
@@ -68,6 +70,7 @@ class Admission[A: Document]:
     is_satisfied_live: Callable[[A, Coordinator], Awaitable[bool]] = _never_satisfied
     require_consent: Callable[[A, Coordinator], Awaitable[None]] = _needs_no_consent
     resolve: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
+    unattended: Callable[[A], A] = lambda arguments: arguments
     check: Callable[[A, Coordinator], None] = lambda arguments, coordinator: None
     is_satisfied: Callable[[A, Coordinator], bool] = lambda arguments, coordinator: False
 
@@ -90,7 +93,7 @@ class Preview[A: Document]:
 
 @dataclass(frozen=True, kw_only=True)
 class Lifecycle[A: Document]:
-    """Updates the coordinator state, in the transaction that journals the event.
+    """Updates the coordinator state, in the transaction that journals the event. OPERATION_ID is set meanwhile.
 
     Attributes:
         on_begin: Called when the operation starts.
@@ -108,33 +111,44 @@ class Resumption[A: Document]:
     """Says how a failed, aborted or paused operation continues.
 
     Attributes:
+        identity: Returns the resolved arguments without what may differ between two identical requests.
         by_same_request: Returns whether an identical request resumes the operation, instead of starting a new one.
         risk: Returns whether a resume can still destroy something. It is "refused" if only a new request can tell that
             the reason for that still exists. It is called for each overview.
         revalidate: Raises if the operation must not continue. None means Admission.check, so set it if the operation's
             own progress would make that fail.
         repeated_phases: The names of the phases that run again after a resume, although they were done.
+        repeated_position: Returns the position of one more such phase, or None.
+        workloads_argument: The argument whose `ignored_workloads` a resume can extend.
     """
 
+    identity: Callable[[A], A] = lambda arguments: arguments
     by_same_request: Callable[[OperationRecord, Coordinator], bool] = lambda stopped, coordinator: True
     risk: Callable[[OperationRecord, Coordinator], Risk] = lambda stopped, coordinator: "none"
     revalidate: Callable[[A, Coordinator], None] | None = None
     repeated_phases: tuple[str, ...] = ()
+    repeated_position: Callable[[OperationRecord, Coordinator], int | None] = lambda stopped, coordinator: None
+    workloads_argument: str = "drain"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Replanning[A: Document]:
-    """Adapts an operation to the hosts that were removed or added while it was stopped or queued.
+    """Adapts an operation to what has changed, such as hosts that were removed while it was stopped or queued.
 
     Attributes:
         replan: Returns the arguments for the hosts that exist now. If they differ, the phases start over.
         follows_joins: Whether `replan` also adds hosts. The operation then begins again, and lets a host join first.
         on_start_over: Called instead of Lifecycle.on_begin before the phases start over without the removed hosts.
+        before_phases: Called whenever the phases have been planned to be run. Returns None, or a change after which
+            they are planned again (see phase.Replan).
     """
 
     replan: Callable[[A, Coordinator], A] = lambda arguments, coordinator: arguments
     follows_joins: bool = False
     on_start_over: Callable[[Coordinator], None] = lambda coordinator: None
+    before_phases: Callable[[OperationRecord, Sequence[Phase], Coordinator], Callable[[], None] | None] = (
+        lambda operation, phases, coordinator: None
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

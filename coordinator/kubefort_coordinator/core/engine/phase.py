@@ -3,31 +3,39 @@
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import ClassVar
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.operations.operation import Split
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.fan_out import fan_out
 
 MIN_STEP_REST_S = 0.001
 MAX_STEP_REST_S = 0.01
-"""A step of a batch waits as long as the previous one took, within these limits, so that other calls are served."""
+"""The step of a host waits as long as the previous one took, within these limits, so that other calls are served."""
 AT_ONCE = 32
-"""How many hosts of a batch may have a request open to the API server. The hosts themselves all work at once."""
+"""How many hosts of a phase may have a request open to the API server. The hosts themselves all work at once."""
+
+OPERATION_ID: ContextVar[str | None] = ContextVar("operation_id", default=None)
+"""The operation that is being planned, run or ended. It is None in a dry run."""
+
+
+def operation_id() -> str:
+    """Return the ID of the running operation for a hint, or else the placeholder "ID"."""
+    return OPERATION_ID.get() or "ID"
 
 
 @dataclass(frozen=True)
 class Done:
     """The phase has finished. `warnings` holds lines to show to the operator, or is empty.
 
-    With `split`, the rollout plans its remaining phases again.
+    With `replan`, the remaining phases are planned again, as for the exception Replan.
     """
 
     warnings: str = ""
-    split: Split | None = None
+    replan: Callable[[], None] | None = None
 
 
 @dataclass(frozen=True)
@@ -63,12 +71,15 @@ class Paused(KubefortError):
     """Pauses the operation, like the outcome Pause, from a function that a phase calls."""
 
 
-class Postponed(Exception):
-    """Makes a rollout take the other hosts of its group before `host`, which must be unchanged and in service."""
+class Replan(Exception):
+    """Ends the phase unfinished, and has the remaining phases planned again.
 
-    def __init__(self, host: str) -> None:
-        super().__init__(host)
-        self.host = host
+    `change` writes the records from which the new phases follow. It is called in the transaction that journals them.
+    """
+
+    def __init__(self, change: Callable[[], None]) -> None:
+        super().__init__()
+        self.change = change
 
 
 Outcome = Done | Wait | Pause
@@ -83,7 +94,8 @@ class Phase(ABC):
     KubefortError to fail the operation, or Unavailable to be retried.
 
     Attributes:
-        host: The host that the phase acts on, as in the journal: "" if it acts on several or on the whole cluster.
+        host: The host that the phase belongs to, or "". A resume repeats all phases of the host at which it stopped.
+        hosts: The hosts that the phase acts on, by default `host`. It is empty if it acts on the whole cluster.
         name: The stable identifier of the phase in the journal and in JSON output.
         deadline: Seconds that the phase may go without progress (see Wait), counted again from zero after a resume.
         timeout_hint: What to run if the deadline passes; by default, the command that resumes the operation.
@@ -92,61 +104,46 @@ class Phase(ABC):
     """
 
     host: str = ""
+    hosts: tuple[str, ...] = field(default=(), kw_only=True)
     name: ClassVar[str]
     deadline: ClassVar[float] = 900.0
     timeout_hint: ClassVar[str] = ""
     exclusive: ClassVar[bool] = False
     guards: ClassVar[bool] = False
 
+    def __post_init__(self) -> None:
+        if self.host and not self.hosts:
+            object.__setattr__(self, "hosts", (self.host,))
+
     @property
     @abstractmethod
     def title(self) -> str:
-        """Return the line that describes the phase in progress output, in the imperative.
+        """Return the line that describes the phase in progress output, in the imperative. It is only for people.
 
         A phase whose title never varies sets a class attribute instead.
         """
-
-    @property
-    def batch(self) -> tuple[str, ...]:
-        """Return the hosts that the phase changes together as one batch of a rollout, for the timeline."""
-        return ()
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """Return what the plan must say about this phase, because the operator has not asked for it."""
         return ()
 
-    def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:
-        """Return the hosts of its batch that the phase has yet to start changing."""
-        return () if self.guards else self.batch
-
     @abstractmethod
     async def run(self, coordinator: Coordinator) -> Outcome:
         """Make as much progress as is possible without waiting."""
-
-    def operation_id(self, coordinator: Coordinator) -> str:
-        """Return the ID of the operation that is running this phase, for a hint; or else the placeholder "ID"."""
-        title = self.title
-        for operation in coordinator.records.running():
-            if any(phase.status == "running" and phase.title == title for phase in operation.state.phases):
-                return operation.state.id
-        return "ID"
 
 
 @dataclass(frozen=True)
 class BatchPhase(Phase):
     """A phase for one batch of a rollout. Pass either `hosts` or a single `host`; the other follows from it."""
 
-    hosts: tuple[str, ...] = field(default=(), kw_only=True)
-
     def __post_init__(self) -> None:
+        super().__post_init__()
         if len(self.hosts) == 1:
             object.__setattr__(self, "host", self.hosts[0])
-        elif self.host:
-            object.__setattr__(self, "hosts", (self.host,))
 
-    @property
-    def batch(self) -> tuple[str, ...]:
+    def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:
+        """Return the hosts that the phase has yet to start changing."""
         return self.hosts
 
 
@@ -166,7 +163,7 @@ def wait_for_all(waits: Sequence[str | None], retry_after: float = 5.0, *, later
 
 
 class _StepPacer:
-    """Spaces out the steps of a batch. A step's commits block the event loop, which must also serve other calls."""
+    """Spaces out the steps of a phase. A step's commits block the event loop, which must also serve other calls."""
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
@@ -185,7 +182,7 @@ class _StepPacer:
 async def wait_concurrently(
     hosts: Iterable[str], step: Callable[[str], Awaitable[str | None]], finished: set[str], retry_after: float = 0.5
 ) -> Outcome:
-    """Run one step for each host of a batch, AT_ONCE at a time. A host that raises Unavailable does not block others.
+    """Run one step for each host, AT_ONCE at a time. A host that raises Unavailable does not block others.
 
     `step` returns what its host waits for, or None if the host has finished. `finished` collects those hosts, so that
     later calls skip them. It is emptied when all have finished.

@@ -8,13 +8,13 @@ from typing import Any
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.upgrades import require_workload_patterns
 from kubefort.model.document import Document
-from kubefort.model.operations.operation import OperationState, PhaseState, RolloutOptions
-from kubefort.model.operations.phases import GATE, current_position
+from kubefort.model.operations.operation import OperationState, PhaseState
+from kubefort.model.operations.phases import current_position
 from kubefort.model.text import printable_lines
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import journal, node_zones, queue
+from kubefort_coordinator.core.engine import journal, queue
 from kubefort_coordinator.core.engine.conflicts import ConflictResolver
 from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.operation import Kinds, OperationType, Risk, require_kind
@@ -70,7 +70,7 @@ class Runner:
         def preempts(running: OperationRecord) -> bool:
             return kind.precedence.preempts(arguments, running, coordinator)
 
-        identical = journal.find_same(self._records, kind_name, arguments)
+        identical = journal.find_same(self._records, kind, arguments)
         if identical is not None and replace_failed:
             self.abort(identical.state.id)
         elif identical is not None and not dry_run:
@@ -78,8 +78,9 @@ class Runner:
                 return self.state(identical.state.id)
             if self._is_resumed_by_request(kind, identical):
                 return self._resume_for_request(identical, arguments, preempts)
-        elif identical is not None:
-            arguments = self._with_kept_zones(kind, identical, arguments)
+        elif identical is not None and self._is_continued_by_request(kind, identical):
+            # The dry run shows what the operation has resolved, which it keeps.
+            arguments = journal.arguments_of(journal.with_consent(identical, arguments), kind.arguments)
 
         kind.admission.check(arguments, coordinator)
         if kind.admission.is_satisfied(arguments, coordinator):
@@ -92,7 +93,7 @@ class Runner:
             status="running",
             phases=(),
             created=coordinator.clock(),
-            warnings=(*kind.preview.warnings(arguments, coordinator), *node_zones.warnings(arguments, coordinator)),
+            warnings=kind.preview.warnings(arguments, coordinator),
             requested_by=requested_by,
         )
         if dry_run:
@@ -108,16 +109,12 @@ class Runner:
 
     def _resolve(self, kind: OperationType[Any], arguments: Document, requested_by: str) -> Document:
         resolved: Document = kind.admission.resolve(arguments, self._coordinator)
-        if requested_by == "scheduler" and isinstance(resolved, RolloutOptions):
-            return replace(resolved, new_defaults=())  # no operator reads the plan of an unattended rollout
+        if requested_by == "scheduler":
+            resolved = kind.admission.unattended(resolved)
         return resolved
 
-    def _with_kept_zones(self, kind: OperationType[Any], record: OperationRecord, arguments: Document) -> Document:
-        """Return the arguments for a dry run, with the zones of the identical operation if it would be continued."""
-        is_continued = record.state.status == "running" or self._is_resumed_by_request(kind, record)
-        if not is_continued or not isinstance(arguments, RolloutOptions):
-            return arguments
-        return replace(arguments, zones=journal.arguments_of(record, type(arguments)).zones)
+    def _is_continued_by_request(self, kind: OperationType[Any], record: OperationRecord) -> bool:
+        return record.state.status == "running" or self._is_resumed_by_request(kind, record)
 
     def _is_resumed_by_request(self, kind: OperationType[Any], record: OperationRecord) -> bool:
         """Return whether a request that is identical to this operation resumes it, instead of starting a new one."""
@@ -140,7 +137,7 @@ class Runner:
                     self.abort(running.state.id)
             # This request does not ask for the operations that were queued behind the stopped one.
             queue.drop_after(self._coordinator, id)
-            journal.replace_consent(self._records, id, arguments)
+            self._records.put_operation(journal.with_consent(self._records.require_operation(id), arguments))
             return self.resume(id)
 
     # Resuming an operation
@@ -175,7 +172,7 @@ class Runner:
         with self._coordinator.publisher.transaction():
             # Reinsert the record so that it sorts last, after the operations that are already running.
             self._records.delete_operation(id)
-            record = replace(record, pausing=False, gave_way=False, waiting_since=NOT_WAITING, timers={})
+            record = replace(record, pausing=False, overtaken=False, waiting_since=NOT_WAITING, timers={})
             journal.update(self._records, record, status="running", error="", hint="", ended=0.0, phases=phases)
             if ignored_checks:
                 self._set_ignored_checks(record.hosts, ignored_checks)
@@ -203,9 +200,10 @@ class Runner:
                 self._coordinator.publisher.update_host(name, ignored_checks=ignored_checks)
 
     def _with_ignored_workloads(self, record: OperationRecord, workloads: tuple[str, ...]) -> OperationRecord:
-        """Return the record with `workloads` added to those that its rollout's gates, or else its drain, ignore."""
-        arguments = journal.arguments_of(record, self.kind(record.state.kind).arguments)
-        field_name = "gate" if isinstance(arguments, RolloutOptions) else "drain"
+        """Return the record with `workloads` added to those that it ignores."""
+        kind = self.kind(record.state.kind)
+        arguments = journal.arguments_of(record, kind.arguments)
+        field_name = kind.resumption.workloads_argument
         settings = getattr(arguments, field_name, None)
         if settings is None:
             raise InvalidInput(f"{record.state.id} is not a rollout or a drain", "resume it without --ignore-workloads")
@@ -223,28 +221,16 @@ class Runner:
         stopped_at = phases[position] if position < len(phases) else PhaseState(name="", title="")
         kind = self._kinds.get(record.state.kind)
         repeated_names = kind.resumption.repeated_phases if kind else ()
-        gate = self._gate_to_repeat(phases[: position + 1], stopped_at)
+        repeated_position = kind.resumption.repeated_position(record, self._coordinator) if kind else None
 
-        def must_run(phase: PhaseState) -> bool:
+        resumed = []
+        for index, phase in enumerate(phases):
             # Traffic may have shifted since the operation stopped, so all phases of that host run again.
             is_on_same_host = bool(phase.host) and phase.host == stopped_at.host
-            return phase.status != "done" or is_on_same_host or phase.name in repeated_names or phase is gate
-
-        return tuple(replace(phase, status="pending", ended=0.0) if must_run(phase) else phase for phase in phases)
-
-    def _gate_to_repeat(self, reached: tuple[PhaseState, ...], stopped_at: PhaseState) -> PhaseState | None:
-        """Return the gate before the batch at which a rollout stopped, or None if there is none to pass again."""
-        batch = stopped_at.batch or (stopped_at.host,)
-        gates = [phase for phase in reached if phase.name == GATE]
-        has_own_gate = bool(gates) and gates[-1].batch == batch
-        if not has_own_gate:
-            return None
-        for name in batch:
-            host = self._records.host(name)
-            # The change of this batch is under way, and the gate might wait for the rest of that very change.
-            if host is not None and (host.attempt or host.cordon):
-                return None
-        return gates[-1]
+            is_repeated = is_on_same_host or phase.name in repeated_names or index == repeated_position
+            must_run = phase.status != "done" or is_repeated
+            resumed.append(replace(phase, status="pending", ended=0.0) if must_run else phase)
+        return tuple(resumed)
 
     # Stopping an operation
 
@@ -366,7 +352,7 @@ class Runner:
         with self._records.transaction():
             # Operations run in the order in which their records were inserted.
             self._records.delete_operation(record.state.id)
-            moved = replace(record, gave_way=True, waiting_since=NOT_WAITING, timers={})
+            moved = replace(record, overtaken=True, waiting_since=NOT_WAITING, timers={})
             journal.update(self._records, moved, phases=self._phases_to_resume(record))
 
     def _start_tasks(self) -> None:

@@ -35,7 +35,15 @@ from kubefort_coordinator.core.engine.operation import (
     Replanning,
     Resumption,
 )
-from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Phase, wait_concurrently
+from kubefort_coordinator.core.engine.phase import (
+    BatchPhase,
+    Done,
+    Outcome,
+    Pause,
+    Phase,
+    operation_id,
+    wait_concurrently,
+)
 from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
 from kubefort_coordinator.lifecycle import rollout
 from kubefort_coordinator.lifecycle.hosts import etcd_members, host_health
@@ -190,21 +198,24 @@ def title(arguments: RebootArguments) -> str:
     return f"{verb} {hosts}{condition}"
 
 
-OPERATION_TYPE: OperationType[RebootArguments] = OperationType(
-    name="reboot",
-    arguments=RebootArguments,
-    title=title,
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.UPGRADE,
-    admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
-    preview=Preview(
-        warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)), live_warnings=live_warnings
-    ),
-    lifecycle=Lifecycle(on_begin=begin, on_end=ended),
-    # A resume repeats only the phases of a single host, and not those of a batch.
-    resumption=Resumption(by_same_request=resumed_by_request, repeated_phases=(rollout.GATE,)),
-    replanning=Replanning(replan=replan),
+OPERATION_TYPE: OperationType[RebootArguments] = rollout.operation_type(
+    OperationType(
+        name="reboot",
+        arguments=RebootArguments,
+        title=title,
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.UPGRADE,
+        admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
+        preview=Preview(
+            warnings=lambda arguments, coordinator: tuple(_warnings(arguments, coordinator)),
+            live_warnings=live_warnings,
+        ),
+        lifecycle=Lifecycle(on_begin=begin, on_end=ended),
+        # A resume repeats only the phases of a single host, and not those of a batch.
+        resumption=Resumption(by_same_request=resumed_by_request, repeated_phases=(rollout.GATE,)),
+        replanning=Replanning(replan=replan),
+    )
 )
 
 
@@ -249,8 +260,7 @@ class RebootNodes(BatchPhase):
         try:
             outcome = await wait_concurrently(self.hosts, step, self.finished, drain.POLL_INTERVAL_S)
         except _NeedsOperator as error:
-            operation_id = self.operation_id(coordinator)
-            resume = f"then run `kfctl operation resume {operation_id}`; no other host is rebooted until then"
+            resume = f"then run `kfctl operation resume {operation_id()}`; no other host is rebooted until then"
             return Pause(error.message, f"{error.hint}\n{resume}")
         if not isinstance(outcome, Done):
             return outcome

@@ -195,15 +195,17 @@ def warnings(arguments: SetAddressArguments, coordinator: Coordinator) -> tuple[
     return tuple(lines)
 
 
-OPERATION_TYPE: OperationType[SetAddressArguments] = OperationType(
-    name="set-address",
-    arguments=SetAddressArguments,
-    title=lambda arguments: f"Change the address of {format_names(list(arguments.addresses))}",
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check, is_satisfied=is_satisfied),
-    preview=Preview(warnings=warnings),
-    lifecycle=Lifecycle(on_end=rollout.ended),
-    replanning=Replanning(replan=replan),
+OPERATION_TYPE: OperationType[SetAddressArguments] = rollout.operation_type(
+    OperationType(
+        name="set-address",
+        arguments=SetAddressArguments,
+        title=lambda arguments: f"Change the address of {format_names(list(arguments.addresses))}",
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check, is_satisfied=is_satisfied),
+        preview=Preview(warnings=warnings),
+        lifecycle=Lifecycle(on_end=rollout.ended),
+        replanning=Replanning(replan=replan),
+    )
 )

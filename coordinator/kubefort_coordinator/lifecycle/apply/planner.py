@@ -24,6 +24,7 @@ from kubefort.model.settings.cluster import Cluster, RunMode
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.operation import require_kind
 from kubefort_coordinator.core.engine.planner import Planner, Steps, request_id
 from kubefort_coordinator.core.feature import installed_features, operation_types
@@ -260,6 +261,7 @@ async def _schedule_warnings(arguments: ApplyArguments, coordinator: Coordinator
 
 async def _refresh_state(coordinator: Coordinator) -> None:
     await asyncio.gather(drift.refresh_all(coordinator), node_drift.refresh(coordinator))
+    await node_zones.refresh(coordinator)
 
 
 def _identity(arguments: ApplyArguments) -> bytes:

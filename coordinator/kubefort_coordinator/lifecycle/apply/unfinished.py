@@ -10,6 +10,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.lifecycle.apply.differences import Changes
+from kubefort_coordinator.lifecycle.rollout import records as rollout_records
 
 _CONCURRENT_KINDS = ("power-settings",)
 """These run concurrently with a waiting rollout, so a file that needs one first leaves that rollout alone."""
@@ -41,11 +42,12 @@ def withdrawn(changes: Changes, coordinator: Coordinator, request: str) -> list[
 def _is_held_up(record: OperationRecord, coordinator: Coordinator) -> bool:
     if only_waits(record.state, coordinator.clock()):
         return True
+    passed_steps = rollout_records.of(coordinator.records, record.state.id).passed_steps
     for host in coordinator.hosts.members():
         status = coordinator.sessions.status_of(host.name)
         is_unhealthy = status is not None and any(condition.failed for condition in status.conditions)
         pods = coordinator.connectivity.by_node.get(host.name)
-        has_broken_pods = pods is not None and pods.broken(record.worked.get(host.name, ())) is not None
+        has_broken_pods = pods is not None and pods.broken(passed_steps.get(host.name, ())) is not None
         # Abandoning a control-plane host in the middle of a restart is safe: the next rollout begins with it.
         if host.attempt is not None and (host.attempt.failure or is_unhealthy or has_broken_pods):
             return True

@@ -67,15 +67,17 @@ class RenewCertificates(ChangeHosts):
         return await host_health.keys_blocker(coordinator, name)
 
 
-OPERATION_TYPE: OperationType[RenewArguments] = OperationType(
-    name="renew",
-    arguments=RenewArguments,
-    title=lambda arguments: f"Renew certificates on {', '.join(arguments.hosts)}",
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check),
-    lifecycle=Lifecycle(on_begin=begin),
-    replanning=Replanning(replan=rollout.without_removed),
-    precedence=Precedence(is_repair=True),
+OPERATION_TYPE: OperationType[RenewArguments] = rollout.operation_type(
+    OperationType(
+        name="renew",
+        arguments=RenewArguments,
+        title=lambda arguments: f"Renew certificates on {', '.join(arguments.hosts)}",
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check),
+        lifecycle=Lifecycle(on_begin=begin),
+        replanning=Replanning(replan=rollout.without_removed),
+        precedence=Precedence(is_repair=True),
+    )
 )

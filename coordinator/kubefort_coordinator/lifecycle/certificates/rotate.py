@@ -89,6 +89,7 @@ def _phases_of_step(
         lambda batch: [ApplyKeyStep(hosts=batch, step=step)],
         order=rollout.batches(arguments, coordinator, (host.name for host in hosts)),
         done=lambda name: has_reached_step(coordinator.records.require_host(name), step),
+        stage=step,
         after=_phases_after_rollout(step, arguments, rotation),
     )
     step_phases.append(CompleteRotation() if step == "drop" else FinishKeyStep(step=step))
@@ -330,15 +331,17 @@ class CompleteRotation(Phase):
         return DONE
 
 
-OPERATION_TYPE: OperationType[RotateArguments] = OperationType(
-    name="rotate",
-    arguments=RotateArguments,
-    title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
-    phases=phases,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check),
-    preview=Preview(warnings=warnings),
-    lifecycle=Lifecycle(on_begin=begin, on_end=rollout.ended),
-    resumption=Resumption(revalidate=_check_cluster),
-    replanning=Replanning(replan=rollout.without_removed, on_start_over=skip_finished_steps),
+OPERATION_TYPE: OperationType[RotateArguments] = rollout.operation_type(
+    OperationType(
+        name="rotate",
+        arguments=RotateArguments,
+        title=lambda arguments: f"Rotate keys: {', '.join(arguments.keys)}",
+        phases=phases,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check),
+        preview=Preview(warnings=warnings),
+        lifecycle=Lifecycle(on_begin=begin, on_end=rollout.ended),
+        resumption=Resumption(revalidate=_check_cluster),
+        replanning=Replanning(replan=rollout.without_removed, on_start_over=skip_finished_steps),
+    )
 )

@@ -21,6 +21,7 @@ from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.version_overrides import source
+from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.planner import Planner, Steps
 from kubefort_coordinator.core.util import off_loop
 from kubefort_coordinator.lifecycle.component_upgrade import etcd_steps, operation
@@ -211,4 +212,5 @@ PLANNER = Planner(
     UpgradePlanArguments,
     _plan_request,
     identity=lambda request: encode(without_confirmation(_upgrade_arguments(request))),
+    refresh_state=node_zones.refresh,
 )

@@ -314,19 +314,21 @@ def title(arguments: ComponentUpgradeArguments) -> str:
     return f"Upgrade {arguments.component} to {arguments.version}"
 
 
-OPERATION_TYPE: OperationType[ComponentUpgradeArguments] = OperationType(
-    name="upgrade-component",
-    arguments=ComponentUpgradeArguments,
-    title=title,
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.UPGRADE,
-    admission=Admission(resolve=resolve, check=check),
-    preview=Preview(warnings=warnings, live_warnings=live_warnings),
-    lifecycle=Lifecycle(on_begin=begin, on_end=ended),
-    # The artifacts are tried again, because the operator may have replaced the bundle.
-    resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
-    replanning=Replanning(replan=rollout.replan, follows_joins=True),
+OPERATION_TYPE: OperationType[ComponentUpgradeArguments] = rollout.operation_type(
+    OperationType(
+        name="upgrade-component",
+        arguments=ComponentUpgradeArguments,
+        title=title,
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.UPGRADE,
+        admission=Admission(resolve=resolve, check=check),
+        preview=Preview(warnings=warnings, live_warnings=live_warnings),
+        lifecycle=Lifecycle(on_begin=begin, on_end=ended),
+        # The artifacts are tried again, because the operator may have replaced the bundle.
+        resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
+        replanning=Replanning(replan=rollout.replan, follows_joins=True),
+    )
 )
 
 

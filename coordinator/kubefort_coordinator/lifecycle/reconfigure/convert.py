@@ -311,15 +311,17 @@ async def _daemon_set_excludes(coordinator: Coordinator, node: Object) -> bool:
     return not scheduling.admits(pod_spec, node_labels, (), node["metadata"]["name"])
 
 
-OPERATION_TYPE: OperationType[ConvertArguments] = OperationType(
-    name="convert",
-    arguments=ConvertArguments,
-    title=title,
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
-    preview=Preview(warnings=rollout.warnings, live_warnings=live_warnings),
-    lifecycle=Lifecycle(on_end=rollout.ended),
-    replanning=Replanning(replan=rollout.without_removed),
+OPERATION_TYPE: OperationType[ConvertArguments] = rollout.operation_type(
+    OperationType(
+        name="convert",
+        arguments=ConvertArguments,
+        title=title,
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check, is_satisfied=satisfied),
+        preview=Preview(warnings=rollout.warnings, live_warnings=live_warnings),
+        lifecycle=Lifecycle(on_end=rollout.ended),
+        replanning=Replanning(replan=rollout.without_removed),
+    )
 )

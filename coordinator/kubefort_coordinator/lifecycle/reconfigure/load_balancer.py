@@ -49,7 +49,17 @@ from kubefort_coordinator.core.engine.operation import (
     Replanning,
     Resumption,
 )
-from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.engine.phase import (
+    DONE,
+    BatchPhase,
+    Done,
+    Outcome,
+    Pause,
+    Phase,
+    Wait,
+    operation_id,
+    wait_for_all,
+)
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.lifecycle import rollout
 from kubefort_coordinator.lifecycle.addons import content
@@ -141,7 +151,7 @@ def _switch_phases(
     ]
     switch += install_phases(content.using_endpoint(coordinator))
     all_hosts = tuple(host.name for host in coordinator.hosts.members())
-    return rollout.phases(arguments, coordinator, lambda batch: switch, order=[all_hosts], restarts=())
+    return rollout.phases(arguments, coordinator, lambda batch: switch, order=[all_hosts], restarts=(), stage="switch")
 
 
 def _is_repair(coordinator: Coordinator) -> bool:
@@ -523,7 +533,7 @@ class CheckEndpoint(_EndpointPhase):
             return Pause(
                 f"{address} resolves to {format_names(sorted(stale))}, which this change releases",
                 f"point it at {new.vip.address if new.vip else 'the control-plane hosts'}, wait until the old DNS "
-                f"record has expired, then run `kfctl operation resume {self.operation_id(coordinator)}`",
+                f"record has expired, then run `kfctl operation resume {operation_id()}`",
             )
         blocker = await _check_san(coordinator, address, address, port)
         return wait_for_all([blocker], POLL_INTERVAL_S)
@@ -604,15 +614,17 @@ def _wait_for_hosts(coordinator: Coordinator, names: Iterable[str], *, virtual_i
     return wait_for_all(blockers, POLL_INTERVAL_S)
 
 
-OPERATION_TYPE: OperationType[LoadBalancerArguments] = OperationType(
-    name="load-balancer",
-    arguments=LoadBalancerArguments,
-    title=title,
-    phases=phases,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check),
-    preview=Preview(warnings=warnings, live_warnings=live_warnings, consequences=consequences),
-    lifecycle=Lifecycle(on_end=rollout.ended),
-    resumption=Resumption(revalidate=rollout.check, repeated_phases=(CheckEndpoint.name,)),
-    replanning=Replanning(replan=rollout.without_removed),
+OPERATION_TYPE: OperationType[LoadBalancerArguments] = rollout.operation_type(
+    OperationType(
+        name="load-balancer",
+        arguments=LoadBalancerArguments,
+        title=title,
+        phases=phases,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check),
+        preview=Preview(warnings=warnings, live_warnings=live_warnings, consequences=consequences),
+        lifecycle=Lifecycle(on_end=rollout.ended),
+        resumption=Resumption(revalidate=rollout.check, repeated_phases=(CheckEndpoint.name,)),
+        replanning=Replanning(replan=rollout.without_removed),
+    )
 )

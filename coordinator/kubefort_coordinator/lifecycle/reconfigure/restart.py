@@ -71,18 +71,21 @@ def check(arguments: RestartArguments, coordinator: Coordinator) -> None:
         )
 
 
-OPERATION_TYPE: OperationType[RestartArguments] = OperationType(
-    name="restart",
-    arguments=RestartArguments,
-    title=lambda arguments: f"Restart {arguments.component} on {format_names(arguments.hosts)}",
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check),
-    preview=Preview(warnings=rollout.warnings),
-    lifecycle=Lifecycle(
-        on_begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component), on_end=rollout.ended
-    ),
-    replanning=Replanning(replan=rollout.without_removed),
-    precedence=Precedence(is_repair=True),
+OPERATION_TYPE: OperationType[RestartArguments] = rollout.operation_type(
+    OperationType(
+        name="restart",
+        arguments=RestartArguments,
+        title=lambda arguments: f"Restart {arguments.component} on {format_names(arguments.hosts)}",
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check),
+        preview=Preview(warnings=rollout.warnings),
+        lifecycle=Lifecycle(
+            on_begin=lambda arguments, coordinator: request_restart(coordinator, arguments.component),
+            on_end=rollout.ended,
+        ),
+        replanning=Replanning(replan=rollout.without_removed),
+        precedence=Precedence(is_repair=True),
+    )
 )

@@ -367,16 +367,18 @@ def title(arguments: ConfigureArguments) -> str:
     return f"Reconfigure {format_names(unique_names, MAX_NAMES_IN_TITLE)}"
 
 
-OPERATION_TYPE: OperationType[ConfigureArguments] = OperationType(
-    name="configure",
-    arguments=ConfigureArguments,
-    title=title,
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check_settings),
-    preview=Preview(warnings=warnings, live_warnings=live_warnings, consequences=consequences),
-    lifecycle=Lifecycle(on_begin=begin, on_end=rollout.ended),
-    resumption=Resumption(repeated_phases=(RaiseQuota.name,)),  # etcd may have filled up since
-    replanning=Replanning(replan=replan, follows_joins=True),
+OPERATION_TYPE: OperationType[ConfigureArguments] = rollout.operation_type(
+    OperationType(
+        name="configure",
+        arguments=ConfigureArguments,
+        title=title,
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check_settings),
+        preview=Preview(warnings=warnings, live_warnings=live_warnings, consequences=consequences),
+        lifecycle=Lifecycle(on_begin=begin, on_end=rollout.ended),
+        resumption=Resumption(repeated_phases=(RaiseQuota.name,)),  # etcd may have filled up since
+        replanning=Replanning(replan=replan, follows_joins=True),
+    )
 )

@@ -13,9 +13,12 @@ An operation provides the step, which returns the phases that change one batch o
 
         return rollout.phases(arguments, coordinator, step, restarts=[arguments.component])
 
-Its OperationType also uses `resolve`, `check`, `warnings` and `ended` from here, and its kfctl command has the
-decorator `rollout_options`. `resolve` fixes the hosts, their order and their zones, and the journal keeps them, so a
-resumed operation has the same phases.
+Its OperationType is passed through `operation_type`, and uses `resolve`, `check`, `warnings` and `ended` from here. Its
+kfctl command has the decorator `rollout_options`. `resolve` fixes the hosts, their order and their zones.
+
+The rollout stores which hosts are pending, active, done or put off (progress.py). Its phases are those of the batches
+that have begun, and of those that `next_batches` foresees. If a gate or a drain changes which hosts go next, the
+remaining phases are planned again.
 
 If a step can affect pods, a connectivity check before and after it decides whether its hosts return to service.
 A step that changes settings runs the second check itself, and reverts its batch if that fails.
@@ -25,9 +28,9 @@ the cluster is no worse than at the start. Planned maintenance passes `require_h
 """
 
 from kubefort_coordinator.lifecycle.rollout.change import ended
+from kubefort_coordinator.lifecycle.rollout.operation import operation_type
 from kubefort_coordinator.lifecycle.rollout.plan import (
     GATE,
-    Batch,
     RolloutSections,
     batches,
     check,
@@ -40,6 +43,7 @@ from kubefort_coordinator.lifecycle.rollout.plan import (
     without_removed,
     zones_of,
 )
+from kubefort_coordinator.lifecycle.rollout.progress import Batch
 
 __all__ = [
     "GATE",
@@ -49,6 +53,7 @@ __all__ = [
     "check",
     "ended",
     "host_groups",
+    "operation_type",
     "phases",
     "replan",
     "resolve",

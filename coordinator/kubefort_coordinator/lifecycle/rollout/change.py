@@ -23,7 +23,15 @@ from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import first_lines
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import BatchPhase, Done, Outcome, Pause, Wait, wait_concurrently
+from kubefort_coordinator.core.engine.phase import (
+    BatchPhase,
+    Done,
+    Outcome,
+    Pause,
+    Wait,
+    operation_id,
+    wait_concurrently,
+)
 from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
 from kubefort_coordinator.lifecycle.hosts import etcd_members, host_health, vip
@@ -180,14 +188,13 @@ class ChangeHosts(BatchPhase):
         return self._pause_for_failures(coordinator)
 
     def _pause_for_failures(self, coordinator: Coordinator) -> Pause:
-        operation_id = self.operation_id(coordinator)
         hints = [
             "to see the log lines of a crash, run `kfctl events`",
-            f"to try again after you fix the cause, run `kfctl operation resume {operation_id}`",
+            f"to try again after you fix the cause, run `kfctl operation resume {operation_id()}`",
         ]
         if undo_hint := self.hint(coordinator):
             hints.append(undo_hint)
-        hints.append(f"to leave the hosts as they are now, run `kfctl operation abort {operation_id}`")
+        hints.append(f"to leave the hosts as they are now, run `kfctl operation abort {operation_id()}`")
         # Only the first reports are shown, so those with the cause go first.
         names = sorted(self.progress.failures, key=lambda name: (name in self.progress.bystanders, name))
         reports = [self.progress.failures[name] for name in names]

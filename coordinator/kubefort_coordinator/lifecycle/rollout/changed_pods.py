@@ -7,7 +7,7 @@ from kubefort.model.hosts.connectivity import Step
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.lifecycle.rollout import pods_gate
+from kubefort_coordinator.lifecycle.rollout import pods_gate, records
 from kubefort_coordinator.lifecycle.rollout.startup import ChangeVerdict
 
 RETRY_S = 3.0
@@ -19,10 +19,8 @@ MAX_INCONCLUSIVE_S = 1800.0
 
 def required_steps(coordinator: Coordinator, hosts: Collection[str]) -> dict[str, tuple[Step, ...]]:
     """Return the steps of the check that worked before the change, for those of `hosts` on which any did."""
-    rollout = pods_gate.running_rollout(coordinator)
-    if rollout is None:
-        return {}
-    return {name: steps for name, steps in rollout.worked.items() if steps and name in hosts}
+    passed_steps = records.running(coordinator).passed_steps
+    return {name: steps for name, steps in passed_steps.items() if steps and name in hosts}
 
 
 @dataclass

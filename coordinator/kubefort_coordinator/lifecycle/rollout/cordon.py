@@ -16,7 +16,7 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import Paused
 from kubefort_coordinator.core.state.records.documents import Cordon, HostRecord
 from kubefort_coordinator.core.util.timers import Purpose
-from kubefort_coordinator.lifecycle.rollout import pods_gate
+from kubefort_coordinator.lifecycle.rollout import pods_gate, records
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
@@ -188,7 +188,7 @@ async def return_to_service(coordinator: Coordinator, name: str) -> str | None:
 
     A host that passed a connectivity check before its change stays cordoned until it has passed that check again.
     """
-    is_checked_afterwards = any(name in operation.worked for operation in coordinator.records.running())
+    is_checked_afterwards = name in records.running(coordinator).passed_steps
     if is_checked_afterwards:
         return await feature.prepare(coordinator, hooks.ReturnToService(name))
     return await release_in_rollout(coordinator, name)
@@ -201,7 +201,7 @@ async def is_only_node(coordinator: Coordinator) -> bool:
 
 async def release_leftovers(coordinator: Coordinator) -> None:
     """Release the hosts of the running rollout that are still cordoned since a pause. Call it between two batches."""
-    rollout = pods_gate.running_rollout(coordinator)
+    rollout = records.running_operation(coordinator)
     if rollout is None:
         return
     names = set(rollout.hosts) - coordinator.memory(RefusedUncordons).left

@@ -4,24 +4,24 @@ import asyncio
 import shlex
 from collections.abc import Awaitable, Collection
 from dataclasses import dataclass
+from functools import partial
 from typing import NamedTuple, NoReturn
 
 import msgspec
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.operations.operation import DrainSettings, Split
-from kubefort.model.operations.phases import current_position
-from kubefort.model.settings.cluster import CONTROL_PLANE
+from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.settings.rollout_defaults import DRAIN_TIMEOUT_S
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import Paused, Postponed
+from kubefort_coordinator.core.engine.phase import OPERATION_ID, Paused, Replan
 from kubefort_coordinator.core.state.records.documents import DrainStart
-from kubefort_coordinator.lifecycle.rollout import cordon, pods_gate
+from kubefort_coordinator.lifecycle.rollout import change, cordon
 from kubefort_coordinator.lifecycle.rollout.rules import batches, drain, reader
 from kubefort_coordinator.lifecycle.rollout.rules.drain import DrainDecision, Hold, HoldReason, NodeDrain
 from kubefort_coordinator.lifecycle.rollout.rules.placement import Placement
 from kubefort_coordinator.lifecycle.rollout.rules.view import PodView, View
+from kubefort_coordinator.lifecycle.rollout.tracker import Tracker, Trackers
 from kubefort_coordinator.lifecycle.workloads import eviction as api_drain
 
 RETRY_S = 2.0
@@ -64,7 +64,7 @@ class Eviction:
         """Return what to wait for, or None if only the pods with the UIDs in `kept` have yet to leave.
 
         Raises KubefortError if a pod must not be evicted, or if the drain has timed out and cannot go on. In a rollout,
-        raises Paused for a timeout, or Postponed if another host can go first. For Unavailable, see `with_deadline`.
+        raises Paused for a timeout, or Replan if another host can go first. For Unavailable, see `with_deadline`.
         """
         are_kept_pods_released = self._progress.kept_pods and not kept
         if are_kept_pods_released:
@@ -348,10 +348,12 @@ class Eviction:
         return f"{hint}\nto go on regardless, re-run the command with --on-drain-timeout=delete or =ignore"
 
     async def _stop_for_last_pods(self, holds: list[Hold], message: str) -> NoReturn:
-        """Stop a drain that only last ready pods hold. Raises Postponed instead if a rollout can take another host."""
-        if self.in_rollout and await self._can_postpone() and await self._try_uncordon():
-            self.coordinator.events.record(self.name, "DrainPostponed", f"other hosts go before {self.name}: {message}")
-            raise Postponed(self.name)
+        """Stop a drain that only last ready pods hold. Raises Replan instead if a rollout can take another host."""
+        for tracker in self.coordinator.memory(Trackers).get(OPERATION_ID.get(), ()):
+            if await self._is_any_free(tracker.substitutes_in_drain(self.name)) and await self._try_uncordon():
+                event = f"other hosts go before {self.name}: {message}"
+                self.coordinator.events.record(self.name, "DrainPostponed", event)
+                raise Replan(partial(self._postpone, tracker))
         workloads = list(dict.fromkeys(hold.pod.workload.full_name for hold in holds))
         named_workloads = ",".join(workloads[:MAX_NAMED_WORKLOADS])
         flag = f"--ignore-workloads {shlex.quote(named_workloads)}"  # a pod's owner can have any name
@@ -366,9 +368,13 @@ class Eviction:
             return False
         return True
 
-    async def _can_postpone(self) -> bool:
-        """Return whether a later host of the same role and group is free to go. Each host is postponed only once."""
-        later_hosts = _later_hosts(self.coordinator, self.name)
+    def _postpone(self, tracker: Tracker) -> None:
+        rest_of_batch = tracker.postpone(self.name)
+        if not rest_of_batch:
+            change.ended(self.coordinator)  # undo what prepared the host, such as the move of the virtual IP
+
+    async def _is_any_free(self, later_hosts: list[str]) -> bool:
+        """Return whether one of these hosts has no last ready pod that would hold its drain."""
         if not later_hosts:
             return False
         api = self.coordinator.kubernetes()
@@ -379,35 +385,6 @@ class Eviction:
         cordon.forget_drain(self.coordinator, self.name)  # a resume gets the full timeout again
         error_type = Paused if self.in_rollout else KubefortError
         raise error_type(f"cannot drain node {self.name}: {message}", hint)
-
-
-def _later_hosts(coordinator: Coordinator, name: str) -> list[str]:
-    """Return the hosts that the running rollout could change before the host `name`, if it postponed that host.
-
-    The list is empty if the host cannot be postponed. A host is postponed at most once.
-    """
-    rollout = pods_gate.running_rollout(coordinator)
-    if rollout is None:
-        return []
-    splits = msgspec.convert(rollout.arguments.get("splits", ()), tuple[Split, ...])
-    was_postponed = any(name in split.last for split in splits)
-    if was_postponed:
-        return []
-    # Only a later host of the same group and role can go first. Hosts without a group count as one group.
-    groups = msgspec.convert(rollout.arguments.get("groups", ()), tuple[tuple[str, ...], ...])
-    group_of = {host: index for index, group in enumerate(groups) for host in group}
-    role = coordinator.records.require_host(name).role
-    is_repair = rollout.tolerated_problems is not None
-    if role == CONTROL_PLANE and is_repair:
-        return []  # a repair needs the control-plane hosts in its own order
-
-    current_phase, *later_phases = rollout.state.phases[current_position(rollout.state) :]
-    later_hosts: list[str] = []
-    for phase in later_phases:
-        if phase.name == current_phase.name:
-            later_hosts.extend(phase.batch or (phase.host,))
-    same_group = [host for host in later_hosts if group_of.get(host) == group_of.get(name)]
-    return [host for host in same_group if coordinator.records.require_host(host).role == role]
 
 
 def require_evictable(name: str, refusals: list[str], settings: DrainSettings) -> None:

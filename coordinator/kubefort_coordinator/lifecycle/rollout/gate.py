@@ -6,26 +6,29 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import ClassVar, NamedTuple
 
 from kubefort.errors import KubefortError, Unavailable
-from kubefort.model.operations.operation import GateSettings, Split
+from kubefort.model.operations.operation import GateSettings
 from kubefort.model.operations.phases import GATE
 from kubefort.model.settings import windows
 from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 
+from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, wait_for_all
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, operation_id, wait_for_all
 from kubefort_coordinator.core.state.records.documents import HealthBaseline
 from kubefort_coordinator.lifecycle.hosts import host_health
-from kubefort_coordinator.lifecycle.rollout import cordon, health_gates, pod_uptime, pods_gate
+from kubefort_coordinator.lifecycle.rollout import cordon, health_gates, pod_uptime, pods_gate, records
 from kubefort_coordinator.lifecycle.rollout.api_metrics import Requests
 from kubefort_coordinator.lifecycle.rollout.rules import batches, health, reader
 from kubefort_coordinator.lifecycle.rollout.rules.placement import Placement
 from kubefort_coordinator.lifecycle.rollout.rules.view import View
 from kubefort_coordinator.lifecycle.rollout.rules.zones import NO_ZONES, Zones
+from kubefort_coordinator.lifecycle.rollout.tracker import Tracker
 
 POLL_INTERVAL_S = 2.0
 POLL_REST_FACTOR = 2
@@ -43,8 +46,9 @@ class NextBatch(NamedTuple):
 
     Attributes:
         everywhere: The batch can affect any pod.
-        drain_title: The title of the phase that drains the batch, or None if there is none.
-        later: Returns the later hosts of its role and group, which may go instead.
+        drains: Its hosts are drained.
+        tracker, position: The progress of its rollout, and its position there. None stores nothing.
+        step: The phases that change it.
         is_size_fixed: The batch does not grow or shrink with the cluster's free resources.
         done: Returns whether a host needs no change.
         zones: Those of the workers. Hosts that go instead are in one zone too.
@@ -53,8 +57,10 @@ class NextBatch(NamedTuple):
 
     hosts: tuple[str, ...] = ()
     everywhere: bool = False
-    drain_title: str | None = None
-    later: Callable[[], Sequence[str]] = tuple
+    drains: bool = False
+    tracker: Tracker | None = None
+    position: int = 0
+    step: Sequence[Phase] = ()
     is_size_fixed: bool = True
     is_rollback: bool = False
     done: Callable[[str], bool] = lambda name: False
@@ -63,10 +69,12 @@ class NextBatch(NamedTuple):
 
     async def choose(self, coordinator: Coordinator, view: View | None) -> tuple[str, ...]:
         """Return the hosts that go next. `view` has the cluster's pods, if they have been read."""
+        if not self.drains or self.tracker is None or self.tracker.is_done(self.position):
+            return self.hosts
         due = [name for name in self.hosts if not self.done(name)]
-        candidates = due + [name for name in self.later() if not self.done(name)]
-        has_choice = self.drain_title is not None and bool(due) and len(candidates) > 1
-        # Keep the planned batch if nothing is drained, no other host could go, or work on it has begun.
+        candidates = due + [name for name in self.tracker.substitutes(self.position) if not self.done(name)]
+        has_choice = bool(due) and len(candidates) > 1
+        # Keep the planned batch if no other host could go, or work on it has begun.
         if not has_choice or _has_begun(coordinator, due):
             return self.hosts
 
@@ -87,10 +95,9 @@ class NextBatch(NamedTuple):
         return tuple(already_done + chosen)
 
     async def begin(self, coordinator: Coordinator, hosts: tuple[str, ...], view: View | None) -> Done:
-        """Record the pods that the chosen `hosts` can affect, unless the gate `pods` is off and there is no `view`.
+        """Make the chosen `hosts` active, and record the pods that they can affect, unless there is no `view`.
 
-        If they are not the planned hosts, the result has a split, so that the rollout plans its later phases
-        again.
+        If they are not the planned hosts, the result has the later phases planned again.
         """
         pod_uptime.reset(coordinator)
         if view is not None:
@@ -100,11 +107,17 @@ class NextBatch(NamedTuple):
                 hosts,
                 everywhere=self.everywhere,
                 is_rollback=self.is_rollback,
-                drains=self.drain_title is not None,
+                drains=self.drains,
             )
-        if self.drain_title is None or set(hosts) == set(self.hosts):
-            return DONE
-        return Done(split=Split(self.drain_title, hosts))
+        if self.tracker is not None and set(hosts) != set(self.hosts):
+            return Done(replan=partial(self.tracker.choose, self.position, hosts))
+        self.begin_as_planned()
+        return DONE
+
+    def begin_as_planned(self) -> None:
+        """Make the planned hosts active, and those before them done."""
+        if self.tracker is not None:
+            self.tracker.begin(self.position)
 
 
 def _has_begun(coordinator: Coordinator, hosts: Sequence[str]) -> bool:
@@ -140,7 +153,7 @@ class CheckCluster(Phase):
                 host_health.health_blocker(coordinator, host.name) for host in health_gates.participants(coordinator)
             ]
         if not any(waits):
-            coordinator.node_sample.reset()
+            coordinator.memory(NodeSample).reset()
             checks = [check for name, check in health_gates.CONDITIONS.items() if name not in self.ignored]
             waits = [await check(coordinator, HealthBaseline()) for check in checks]
         if any(waits):
@@ -173,7 +186,7 @@ class RecordProblems(Phase):
         members = coordinator.hosts.members()
         failed_nodes = tuple(host.name for host in members if pods_gate.has_failed_node(coordinator, host.name))
         if failed_nodes:  # the record of the first batch's pods needs them
-            _update_rollout_record(coordinator, tolerated_problems=HealthBaseline(nodes=failed_nodes))
+            records.update_running(coordinator, tolerated_problems=HealthBaseline(nodes=failed_nodes))
         problems, first_batch = await asyncio.gather(
             health_gates.measure_problems(coordinator, self.ignored), self._try_to_begin_first_batch(coordinator)
         )
@@ -181,12 +194,12 @@ class RecordProblems(Phase):
         are_pods_unread = first_batch is None  # the API server did not answer
         if are_pods_unread and "pods" not in self.ignored:
             problems = replace(problems, unmeasured=tuple(sorted((*problems.unmeasured, "pods"))))
-        _update_rollout_record(coordinator, tolerated_problems=problems)
+        records.update_running(coordinator, tolerated_problems=problems)
 
         warnings = ""
         if problems.unmeasured:
             warnings = f"these health checks got no answer, so the gates skip them: {', '.join(problems.unmeasured)}"
-        return Done(warnings, split=first_batch.split if first_batch else None)
+        return Done(warnings, replan=first_batch.replan if first_batch else None)
 
     async def _try_to_begin_first_batch(self, coordinator: Coordinator) -> Done | None:
         """Choose the first batch and record its pods. Return None if the API server does not answer."""
@@ -200,12 +213,6 @@ class RecordProblems(Phase):
             return await health_gates.measured(begin_first_batch, coordinator)
         except KubefortError, TimeoutError:
             return None
-
-
-def _update_rollout_record(coordinator: Coordinator, **changes: object) -> None:
-    """Change the record of the running rollout."""
-    if running := pods_gate.running_rollout(coordinator):
-        coordinator.records.put_operation(replace(running, **changes))
 
 
 @dataclass
@@ -248,7 +255,7 @@ class HealthGate(Phase):
     Attributes:
         previous: The batch before this gate, whose nodes it reads even in a large cluster.
         tolerant: Compare with what RecordProblems found, and not with the baseline of CheckCluster.
-        next_batch: If none of its hosts needs a change, the gate does not wait. It is empty for a final gate.
+        next_batch: If none of its hosts needs a change, the gate does not wait. A final gate's has no hosts.
         ends_drains: It is the final gate of a rollout that drains. It runs the uptime check on the last hosts, and
             names the workloads that the drains have left on one node.
     """
@@ -265,10 +272,6 @@ class HealthGate(Phase):
     guards: ClassVar[bool] = True
 
     @property
-    def batch(self) -> tuple[str, ...]:
-        return self.hosts
-
-    @property
     def title(self) -> str:
         return "Check cluster health" + (f" before changing {format_names(self.hosts)}" if self.hosts else "")
 
@@ -279,6 +282,7 @@ class HealthGate(Phase):
         if watch.timeout_began is None:
             self._note_previous_batch(coordinator)
         if self.hosts and all(self.next_batch.done(name) for name in self.hosts):
+            self.next_batch.begin_as_planned()
             return DONE
         if opening := self._next_window_opening(coordinator):
             return Wait(f"the maintenance window that opens on {opening:%A, %Y-%m-%d, at %H:%M}", 30.0, planned=True)
@@ -305,7 +309,7 @@ class HealthGate(Phase):
                 return await self._open(coordinator)
             watch.waiting_for = wait
         except Unavailable as error:
-            watch.healthy_since = None  # the journalled soak stands: unknown is not unhealthy
+            watch.healthy_since = None  # the recorded soak stands: unknown is not unhealthy
             watch.waiting_for = error.message
         finally:
             watch.view = None  # it is large, and the phase lives as long as the operation
@@ -316,14 +320,14 @@ class HealthGate(Phase):
             f"the cluster is not healthy after {self.settings.timeout_s:.0f} s: "
             f"still waiting for {self.watch.waiting_for}",
             "run `kfctl doctor` and `kubectl get pods -A`, fix the problem, then run "
-            f"`kfctl operation resume {self.operation_id(coordinator)}`; "
+            f"`kfctl operation resume {operation_id()}`; "
             "to skip a workload or a namespace, add --ignore-workloads NAMESPACE[/NAME]\n"
             "to skip a health check, re-run the command with --ignore-gates NAME",
         )
 
     def _note_previous_batch(self, coordinator: Coordinator) -> None:
         for name in self.previous:
-            coordinator.node_sample.changing(name)
+            coordinator.memory(NodeSample).changing(name)
         pods_gate.note_changed(coordinator, self.previous)
 
     def _next_poll(self, polled_at: float, now: float) -> float:
@@ -357,12 +361,13 @@ class HealthGate(Phase):
             warnings = await self._concentrated_workloads(coordinator, view)
             done = Done("\n".join(warnings)) if warnings else DONE
             pods_gate.forget(coordinator)
+            self.next_batch.begin_as_planned()
         elif self.tolerant and view is None:
             done = await self._open_without_pods(coordinator)
         else:
             hosts = self.watch.chosen or await self.next_batch.choose(coordinator, view)
             done = await self.next_batch.begin(coordinator, hosts, view)
-        _update_rollout_record(coordinator, soaked_s=0.0)
+        records.update_running(coordinator, soaked_s=0.0)
         return done
 
     async def _open_without_pods(self, coordinator: Coordinator) -> Done:
@@ -376,6 +381,7 @@ class HealthGate(Phase):
             else:
                 hosts = await self.next_batch.choose(coordinator, view)
             return await self.next_batch.begin(coordinator, hosts, view)
+        self.next_batch.begin_as_planned()
         return DONE
 
     async def _concentrated_workloads(self, coordinator: Coordinator, view: View | None) -> list[str]:
@@ -390,10 +396,7 @@ class HealthGate(Phase):
         """Return the problems that the cluster had when the rollout began, and that therefore do not hold the gate."""
         if not self.tolerant:
             return coordinator.records.require_cluster().health_baseline or HealthBaseline()
-        running = pods_gate.running_rollout(coordinator)
-        if running is None or running.tolerated_problems is None:
-            return HealthBaseline()
-        return running.tolerated_problems
+        return records.running(coordinator).tolerated_problems or HealthBaseline()
 
     def _next_window_opening(self, coordinator: Coordinator) -> datetime | None:
         """Return when the next maintenance window opens, or None if the gate need not wait for one."""
@@ -416,7 +419,7 @@ class HealthGate(Phase):
         if watch.healthy_since is not None:
             # In whole minutes, so that the record does not change with every poll.
             soaked_s = (coordinator.monotonic() - watch.healthy_since) // 60 * 60
-        _update_rollout_record(coordinator, soaked_s=soaked_s)
+        records.update_running(coordinator, soaked_s=soaked_s)
         return wait
 
     def _skipped_checks(self, coordinator: Coordinator) -> set[str]:
@@ -487,10 +490,8 @@ class HealthGate(Phase):
         # The soak is measured between the starts of two requests for metrics, whatever their latency.
         watch.last_healthy = coordinator.monotonic()
         if watch.healthy_since is None:
-            # The soak begins. After a restart of the coordinator, the time that the journal has recorded counts too.
-            running = pods_gate.running_rollout(coordinator)
-            journalled_soak_s = running.soaked_s if running else 0.0
-            watch.healthy_since = watch.last_healthy - journalled_soak_s
+            # The soak begins. After a restart of the coordinator, the time that was recorded counts too.
+            watch.healthy_since = watch.last_healthy - records.running(coordinator).soaked_s
             if counts_errors:
                 watch.requests = await health_gates.requests(coordinator)
         if watch.last_healthy - watch.healthy_since < self.settings.settle_s:

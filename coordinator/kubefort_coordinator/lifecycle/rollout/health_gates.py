@@ -18,6 +18,7 @@ from kubefort.system import file_status, files
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
+from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
@@ -55,9 +56,9 @@ def participants(coordinator: Coordinator) -> list[HostRecord]:
 async def _read_readiness(coordinator: Coordinator) -> dict[str, tuple[bool, str] | None]:
     """Return node → whether it is Ready and why not, or None if it has not registered.
 
-    In a large cluster, most calls read only some nodes, which `coordinator.node_sample` chooses.
+    In a large cluster, most calls read only some nodes, which the NodeSample chooses.
     """
-    sample = coordinator.node_sample
+    sample = coordinator.memory(NodeSample)
     kubernetes = coordinator.kubernetes()
     skipped = _skipped_hosts(coordinator)
     control_planes = [host.name for host in coordinator.hosts.control_planes()]
@@ -112,7 +113,7 @@ async def nodes_blocker(coordinator: Coordinator, baseline: HealthBaseline) -> s
     tolerated_nodes = set(baseline.nodes)
     unready_nodes = await _unready_nodes(coordinator)
     waits = {name: wait for name, wait in unready_nodes.items() if name not in tolerated_nodes}
-    coordinator.node_sample.found(waits)  # tells the sample which nodes are not Ready
+    coordinator.memory(NodeSample).found(waits)  # tells the sample which nodes are not Ready
     if waits:
         return next(iter(waits.values()))
 
@@ -199,7 +200,7 @@ async def measure_problems(coordinator: Coordinator, ignored: Sequence[GateName]
             unmeasured.add(gate)
             return None
 
-    coordinator.node_sample.reset()
+    coordinator.memory(NodeSample).reset()
     nodes, api_servers, etcd_members, error_ratio = await asyncio.gather(
         measure("nodes", _unready_nodes),
         measure("nodes", _unready_api_servers),

@@ -6,7 +6,7 @@ import shutil
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, groupby, takewhile
+from itertools import chain, groupby
 from typing import NamedTuple, get_args
 
 import msgspec
@@ -15,7 +15,7 @@ from kubefort.kubeadm import upgrades
 from kubefort.kubeadm.names import BALANCERS, PROXY
 from kubefort.kubeadm.run_modes import VIP
 from kubefort.model.network import bgp
-from kubefort.model.operations.operation import GateSettings, RolloutOptions, Split
+from kubefort.model.operations.operation import GateSettings, RolloutOptions
 from kubefort.model.reports import selector
 from kubefort.model.settings import windows
 from kubefort.model.settings.cluster import CONTROL_PLANE
@@ -30,11 +30,12 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle.rollout import new_defaults
 from kubefort_coordinator.lifecycle.rollout.gate import CheckCluster, HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.lifecycle.rollout.order import in_journalled_order, rollout_order
+from kubefort_coordinator.lifecycle.rollout.progress import CONTROL_PLANE_GROUP, Batch, BatchRules
 from kubefort_coordinator.lifecycle.rollout.rules.forecast import InterchangeableHosts
 from kubefort_coordinator.lifecycle.rollout.rules.zones import NO_ZONES, Zones
 from kubefort_coordinator.lifecycle.rollout.shift_traffic import shift_traffic_phases
+from kubefort_coordinator.lifecycle.rollout.tracker import Tracker
 
-Batch = tuple[str, ...]
 Step = Callable[[Batch], Iterable[Phase]]
 GATE = HealthGate.name
 """The name of the gate's phase, for Resumption.repeated_phases."""
@@ -43,10 +44,6 @@ SERVING = frozenset({"etcd", "kube-apiserver", *BALANCERS, VIP, bgp.COMPONENT})
 """Components whose restart on a control-plane host interrupts the API clients of that host."""
 _UNDER_PODS = frozenset({"kubelet", "containerd", PROXY})
 """Components on which the pods of a host depend."""
-_CONTROL_PLANE_GROUP = -1
-"""The group number of all control-plane hosts. The groups of workers count from 0."""
-GENTLE_GROWTH = 8
-"""If a change restarts nothing, a batch has up to this many workers for each one that has passed the checks."""
 
 
 class RolloutSections(NamedTuple):
@@ -80,6 +77,7 @@ def phases(
     stays_up: Callable[[str], bool] | None = None,
     step_checks_pods: bool = False,
     is_gentle: bool = False,
+    stage: str = "",
     before: Iterable[Phase] = (),
     after: Iterable[Phase] = (),
 ) -> tuple[Phase, ...]:
@@ -101,6 +99,7 @@ def phases(
         stays_up=stays_up,
         step_checks_pods=step_checks_pods,
         is_gentle=is_gentle,
+        stage=stage,
     )
     return (*rollout.baseline, *before, *rollout.control_plane, *rollout.workers, *after, *rollout.final_gate)
 
@@ -120,6 +119,7 @@ def sections(
     stays_up: Callable[[str], bool] | None = None,
     step_checks_pods: bool = False,
     is_gentle: bool = False,
+    stage: str = "",
 ) -> RolloutSections:
     """Return the phases of a rollout by section. If no host changes, all are empty, unless `require_healthy` is set.
 
@@ -135,6 +135,7 @@ def sections(
         stays_up: Returns whether a host needs no traffic shift, if that applies to more hosts than `done`.
         step_checks_pods: The step runs the connectivity check after its change itself, so that it can revert.
         is_gentle: The step restarts nothing on workers. Unless the operator has limited them, batches grow faster.
+        stage: The name under which it stores its progress, if the operation has several rollouts.
     """
 
     @functools.cache
@@ -142,17 +143,25 @@ def sections(
         return tuple(step(batch))
 
     control_planes = {host.name for host in coordinator.hosts.control_planes()}
-    group_of = _group_numbering(options, control_planes)
     planned = batches(options, coordinator) if order is None else order
-    grows_fast = is_gentle and not options.max_unavailable
-    changing = [batch for batch in planned if step_of(batch)]
-    changing = _after_splits(options, changing, step_of, group_of, grows_fast=grows_fast)
+    planned = [batch for batch in planned if step_of(batch)]
+    rules = BatchRules(
+        order=list(chain.from_iterable(planned)),
+        group_of=_group_numbering(options, control_planes),
+        zones=zones_of(options),
+        largest=max(map(len, planned), default=1),
+        is_size_fixed=bool(options.max_unavailable),
+        is_gentle=is_gentle and not options.max_unavailable,
+    )
+    first = planned[0] if planned else ()
+    tracker = Tracker(coordinator, rules, stage=stage, first=first, reorders_control_plane=require_healthy)
+    changing = tracker.batches
     if not changing and not require_healthy:
         return RolloutSections()
 
     gates = _GatePlanner(
         options=options,
-        order=changing,
+        tracker=tracker,
         control_planes=control_planes,
         step_of=step_of,
         drains=drains,
@@ -200,10 +209,10 @@ def _with_new_defaults(options: RolloutOptions, batch: Batch, control_planes: Co
 
 @dataclass(frozen=True)
 class _GatePlanner:
-    """Builds the phases that guard the batches in `order`. `sections` describes the other attributes."""
+    """Builds the phases that guard the batches of `tracker`. `sections` describes the other attributes."""
 
     options: RolloutOptions
-    order: Sequence[Batch]
+    tracker: Tracker
     control_planes: Collection[str]
     step_of: Callable[[Batch], Sequence[Phase]]
     drains: bool
@@ -220,7 +229,7 @@ class _GatePlanner:
 
     def gate_before(self, position: int) -> HealthGate | None:
         """Return the gate before the batch at a position, or None if it needs none."""
-        batch = self.order[position]
+        batch = self.tracker.batches[position]
         previous = self._previous_batch(position)
         settings = self._settings_before(position)
         if self.require_healthy:
@@ -243,16 +252,17 @@ class _GatePlanner:
         )
 
     def final_gate(self) -> HealthGate:
-        end = len(self.order)
+        end = len(self.tracker.batches)
         return HealthGate(
             settings=self._settings_before(end),
             previous=self._previous_batch(end),
             tolerant=not self.require_healthy,
             ends_drains=self.drains,
+            next_batch=NextBatch(tracker=self.tracker, position=end),
         )
 
     def _previous_batch(self, position: int) -> Batch:
-        return self.order[position - 1] if position > 0 else ()
+        return self.tracker.batches[position - 1] if position > 0 else ()
 
     def _settings_before(self, position: int) -> GateSettings:
         """Return the settings of the gate before a position. The gate after the last canaries waits for the soak."""
@@ -263,7 +273,7 @@ class _GatePlanner:
 
     def _has_only_canaries(self, position: int) -> bool:
         """Return whether there is a batch at this position, and all its hosts are canaries."""
-        return 0 <= position < len(self.order) and self._canaries.issuperset(self.order[position])
+        return 0 <= position < len(self.tracker.batches) and self._canaries.issuperset(self.tracker.batches[position])
 
     @functools.cached_property
     def _canaries(self) -> set[str]:
@@ -275,29 +285,22 @@ class _GatePlanner:
         return zones_of(self.options)
 
     def _next_batch(self, position: int) -> NextBatch:
-        batch = self.order[position]
+        batch = self.tracker.batches[position]
         is_control_plane = batch[0] in self.control_planes
-        is_last = position + 1 == len(self.order)
+        is_last = position + 1 == len(self.tracker.batches)
         return NextBatch(
             batch,
             everywhere=is_control_plane or batch[0] in self._canaries,
-            drain_title=self.step_of(batch)[0].title if self.drains else None,
-            later=functools.partial(self._substitutes, position),
+            drains=self.drains,
+            tracker=self.tracker,
+            position=position,
+            step=self.step_of(batch),
             is_size_fixed=is_control_plane or bool(self.options.max_unavailable),
             is_rollback=self.is_rollback,
             done=self.done,
             zones=NO_ZONES if is_control_plane else self._zones,
-            following_size=0 if is_last else len(self.order[position + 1]),
+            following_size=0 if is_last else len(self.tracker.batches[position + 1]),
         )
-
-    def _substitutes(self, position: int) -> list[str]:
-        """Return the later hosts that may go instead of the batch at a position."""
-        first_host = self.order[position][0]
-        if first_host in self.control_planes and not self.require_healthy:
-            return []  # a repair needs the control-plane hosts in its own order
-        group_of = _group_numbering(self.options, self.control_planes)
-        later_hosts = chain.from_iterable(self.order[position + 1 :])
-        return [name for name in later_hosts if group_of(name) == group_of(first_host)]
 
 
 def zones_of(options: RolloutOptions) -> Zones:
@@ -308,7 +311,7 @@ def zones_of(options: RolloutOptions) -> Zones:
 def _group_numbering(options: RolloutOptions, planes: Collection[str]) -> Callable[[str], int]:
     """Return a function that gives the hosts that can take each other's place the same number."""
     numbers = {name: number for number, group in enumerate(options.groups) for name in group}
-    numbers |= dict.fromkeys(planes, _CONTROL_PLANE_GROUP)
+    numbers |= dict.fromkeys(planes, CONTROL_PLANE_GROUP)
     number_of_ungrouped_workers = len(options.groups)
     return lambda name: numbers.get(name, number_of_ungrouped_workers)
 
@@ -322,7 +325,7 @@ def host_groups(options: RolloutOptions, coordinator: Coordinator, hosts: Sequen
     zones = zones_of(options)
     groups = []
     for number, names in groupby(hosts, _group_numbering(options, control_planes)):
-        if number == _CONTROL_PLANE_GROUP:
+        if number == CONTROL_PLANE_GROUP:
             groups.append(InterchangeableHosts(list(names)))
         else:
             groups.append(InterchangeableHosts(list(names), largest_batch, is_size_fixed=is_size_fixed, zones=zones))
@@ -353,109 +356,6 @@ def batches(options: RolloutOptions, coordinator: Coordinator, hosts: Iterable[s
     largest_size = upgrades.max_unavailable_count(options.max_unavailable, len(workers))
     first_size = largest_size if options.max_unavailable else 1
     return [*control_plane_batches, *zones.batches(groups, first_size, largest_size)]
-
-
-def _merged(order: Sequence[Batch], group_of: Callable[[str], int], zones: Zones) -> list[Batch]:
-    """Join consecutive batches of workers in the same group and zone, as far as GENTLE_GROWTH allows."""
-    merged: list[Batch] = []
-    checked_workers = 0  # those before the last batch of `merged`
-    for batch in order:
-        if not merged or group_of(merged[-1][0]) == _CONTROL_PLANE_GROUP:
-            merged.append(batch)
-            continue
-        last = merged[-1]
-        are_alike = group_of(last[0]) == group_of(batch[0]) and zones.of(last[0]) == zones.of(batch[0])
-        if are_alike and len(last) + len(batch) <= GENTLE_GROWTH * checked_workers:
-            merged[-1] = last + batch
-        else:
-            checked_workers += len(last)
-            merged.append(batch)
-    return merged
-
-
-def _after_splits(
-    options: RolloutOptions, order: list[Batch], step: Step, group_of: Callable[[str], int], *, grows_fast: bool
-) -> list[Batch]:
-    """Return the batches as the rollout's splits have rearranged them.
-
-    A split records that, at one batch, the running rollout took some hosts first or put some last. It affects that
-    batch and the later ones. A split that matches no batch has no effect. With `grows_fast`, batches are merged.
-    """
-    zones = zones_of(options)
-    if grows_fast:
-        order = _merged(order, group_of, zones)
-    largest = max((len(batch) for batch in order), default=1)
-    start = 0
-    growth_start = 0  # the position from which the batches have grown
-    for split in options.splits:
-        position = _find_batch(order, step, split.step, start)
-        if position is None:
-            continue
-        remaining = order[position:]
-        first_host = remaining[0][0]
-        if group_of(first_host) == _CONTROL_PLANE_GROUP:
-            remaining = _reorder_control_plane(remaining, split, group_of)
-        else:
-            if split.failed:
-                growth_start = position + 1 if split.first else position
-            size = largest
-            if not options.max_unavailable:
-                size = min(largest, _size_after(split, order[growth_start:position], zones))
-            remaining = _regroup(remaining, split, group_of, zones, size=size, largest=largest)
-            if grows_fast:
-                begun = 1 if split.first else 0  # the split's own batch stays as it is
-                remaining = remaining[:begun] + _merged(remaining[begun:], group_of, zones)
-        order = order[:position] + remaining
-        start = position
-    return [batch for batch in order if step(batch)]  # a batch without phases has nothing to change
-
-
-def _find_batch(order: Sequence[Batch], step: Step, title: str, start: int) -> int | None:
-    """Return the first position from `start` whose batch has a phase with this title, or None."""
-    for position in range(start, len(order)):
-        if any(phase.title == title for phase in step(order[position])):
-            return position
-    return None
-
-
-def _size_after(split: Split, earlier: Sequence[Batch], zones: Zones) -> int:
-    """Return the size of the batch that follows a split, if batches grow. `earlier` are those since a failure."""
-    if split.failed:
-        return 1
-    batch_sizes = [len(batch) for batch in (*earlier, split.first)]
-    return max(1, zones.grown_size(batch_sizes))
-
-
-def _reorder_control_plane(order: list[Batch], split: Split, group_of: Callable[[str], int]) -> list[Batch]:
-    """Reorder the control-plane hosts with which `order` begins. They stay alone, and the workers stay as they are."""
-    planes = list(takewhile(lambda batch: group_of(batch[0]) == _CONTROL_PLANE_GROUP, order))
-    # The hosts of `split.first` move to the front, and those of `split.last` to the back.
-    planes.sort(key=lambda batch: (batch[0] not in split.first, batch[0] in split.last))
-    return planes + order[len(planes) :]
-
-
-def _regroup(
-    order: list[Batch], split: Split, group_of: Callable[[str], int], zones: Zones, *, size: int, largest: int
-) -> list[Batch]:
-    """Return the split's own batch, and then the other hosts of `order` in new batches that begin with `size` hosts.
-
-    `split.first` names the hosts of its own batch, and `split.last` those that it postpones. No new batch has
-    more than `largest` hosts.
-    """
-    hosts = [name for batch in order for name in batch]
-    chosen = set(split.first)
-    split_batch = tuple(name for name in hosts if name in chosen)
-    other_hosts = [name for name in hosts if name not in chosen]
-    put_off = zones.passed_over(hosts, split_batch).union(split.last)
-    groups = []
-    for number, names in groupby(other_hosts, group_of):
-        if number == _CONTROL_PLANE_GROUP:  # in a rollback, they follow the workers
-            groups += [[name] for name in names]
-        else:  # postponed hosts go to the end of their group
-            groups.append(sorted(names, key=lambda name: name in put_off))
-    # The split's hosts are one batch, unless the rollout has begun again with other zones.
-    own_batches = zones.batches([split_batch], len(split_batch), len(split_batch))
-    return own_batches + zones.batches(groups, size, largest)
 
 
 def resolve[A: RolloutOptions](

@@ -5,18 +5,17 @@ from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 from kubefort.model.operations.operation import DrainSettings, GateSettings
-from kubefort.model.operations.phases import GATE
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.state.records.table import Table
+from kubefort_coordinator.lifecycle.rollout import records
 from kubefort_coordinator.lifecycle.rollout.rules import health, reader
 from kubefort_coordinator.lifecycle.rollout.rules.health import BatchBaseline, WorkloadBaseline
 from kubefort_coordinator.lifecycle.rollout.rules.view import PodView, View
 from kubefort_coordinator.lifecycle.workloads.owners import PodOwner
 
-BATCH_BASELINES = Table("stakes", BatchBaseline, key=lambda record: record.kind)
+BATCH_BASELINES = Table("batch-baseline", BatchBaseline, key=lambda record: record.kind)
 BASELINE_TABLE = Table("workload-baseline", WorkloadBaseline, key=lambda record: record.kind)
 CONTINUE_S = 86400.0
 """For this long after a rollout has stopped, a new one of its kind continues its baseline."""
@@ -42,23 +41,15 @@ class UptimeWatch:
 # The running rollout
 
 
-def running_rollout(coordinator: Coordinator) -> OperationRecord | None:
-    """Return the running operation that has gates. Two rollouts never run at the same time."""
-    for operation in coordinator.records.running():
-        if any(phase.name == GATE for phase in operation.state.phases):
-            return operation
-    return None
-
-
 def settings(coordinator: Coordinator) -> GateSettings:
     """Return the gates of the running rollout."""
-    running = running_rollout(coordinator)
+    running = records.running_operation(coordinator)
     return msgspec.convert(running.arguments.get("gate", {}) if running else {}, GateSettings)
 
 
 def drain_settings(coordinator: Coordinator) -> DrainSettings:
     """Return the settings of the running rollout's drains, as in `with_ignored_workloads`."""
-    running = running_rollout(coordinator)
+    running = records.running_operation(coordinator)
     drain = msgspec.convert(running.arguments.get("drain", {}) if running else {}, DrainSettings)
     return with_ignored_workloads(drain, settings(coordinator))
 
@@ -86,10 +77,10 @@ def has_failed_node(coordinator: Coordinator, host: str) -> bool:
 
 def _without_stale_readiness(coordinator: Coordinator, view: View) -> View:
     """Return a view in which no pod is ready on a node that had failed before the rollout, and has not recovered."""
-    running = running_rollout(coordinator)
-    if running is None or running.tolerated_problems is None:
+    tolerated = records.running(coordinator).tolerated_problems
+    if tolerated is None:
         return view
-    failed = {name for name in running.tolerated_problems.nodes if has_failed_node(coordinator, name)}
+    failed = {name for name in tolerated.nodes if has_failed_node(coordinator, name)}
     if not failed:
         return view
     pods = [dataclasses.replace(pod, is_ready=False) if pod.node in failed else pod for pod in view.pods]
@@ -98,7 +89,7 @@ def _without_stale_readiness(coordinator: Coordinator, view: View) -> View:
 
 def _running_kind(coordinator: Coordinator) -> str:
     """Return the kind of the running rollout, which is the key of its records; or "", which no rollout has."""
-    running = running_rollout(coordinator)
+    running = records.running_operation(coordinator)
     return running.state.kind if running else ""
 
 

@@ -149,22 +149,24 @@ def _staged_spec(coordinator: Coordinator, name: str, version: str, rollback_tim
     return wanted
 
 
-OPERATION_TYPE: OperationType[SelfUpgradeArguments] = OperationType(
-    name="self-upgrade",
-    arguments=SelfUpgradeArguments,
-    title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.ROLLING,
-    admission=Admission(resolve=resolve, check=check),
-    preview=Preview(warnings=rollout.warnings),
-    lifecycle=Lifecycle(on_end=ended),
-    resumption=Resumption(
-        revalidate=rollout.check,
-        repeated_phases=(LeaveEtcd.name,),
-        by_same_request=lambda *_: False,  # the directories may have corrected packages by now
-    ),
-    replanning=Replanning(replan=rollout.without_removed),
+OPERATION_TYPE: OperationType[SelfUpgradeArguments] = rollout.operation_type(
+    OperationType(
+        name="self-upgrade",
+        arguments=SelfUpgradeArguments,
+        title=lambda arguments: f"Upgrade Kubefort to {arguments.version}",
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.ROLLING,
+        admission=Admission(resolve=resolve, check=check),
+        preview=Preview(warnings=rollout.warnings),
+        lifecycle=Lifecycle(on_end=ended),
+        resumption=Resumption(
+            revalidate=rollout.check,
+            repeated_phases=(LeaveEtcd.name,),
+            by_same_request=lambda *_: False,  # the directories may have corrected packages by now
+        ),
+        replanning=Replanning(replan=rollout.without_removed),
+    )
 )
 
 

@@ -70,7 +70,7 @@ class DistributeArtifacts(Phase):
         return f"Download the {self.version} binaries and images to every host"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
-        hosts = self.hosts(coordinator)
+        hosts = self.recipients(coordinator)
         changes = {host.name: self.record_changes(coordinator, host) for host in hosts}
 
         def start_download(name: str) -> None:
@@ -104,7 +104,7 @@ class DistributeArtifacts(Phase):
             return Done(unchecked.defer(coordinator, offline))
         return DONE
 
-    def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
+    def recipients(self, coordinator: Coordinator) -> list[HostRecord]:
         """Return the hosts that need the artifacts."""
         return health_gates.participants(coordinator)
 

@@ -529,18 +529,20 @@ def ended(coordinator: Coordinator) -> None:
                 leave_upgrade(coordinator, name)
 
 
-OPERATION_TYPE: OperationType[UpgradeArguments] = OperationType(
-    name="upgrade",
-    arguments=UpgradeArguments,
-    title=lambda arguments: f"{'Roll back' if arguments.rollback else 'Upgrade'} to {arguments.version}",
-    phases=phases,
-    hosts=lambda arguments: arguments.hosts,
-    needs=concurrency.UPGRADE,
-    admission=Admission(resolve=resolve, check=check),
-    preview=Preview(warnings=warnings, live_warnings=live_warnings),
-    lifecycle=Lifecycle(on_begin=begin, on_withdraw=withdraw, on_end=ended),
-    # The artifacts are tried again, because the operator may have replaced the bundle.
-    resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
-    replanning=Replanning(replan=rollout.replan, follows_joins=True),
-    precedence=Precedence(preempts=preempts),
+OPERATION_TYPE: OperationType[UpgradeArguments] = rollout.operation_type(
+    OperationType(
+        name="upgrade",
+        arguments=UpgradeArguments,
+        title=lambda arguments: f"{'Roll back' if arguments.rollback else 'Upgrade'} to {arguments.version}",
+        phases=phases,
+        hosts=lambda arguments: arguments.hosts,
+        needs=concurrency.UPGRADE,
+        admission=Admission(resolve=resolve, check=check),
+        preview=Preview(warnings=warnings, live_warnings=live_warnings),
+        lifecycle=Lifecycle(on_begin=begin, on_withdraw=withdraw, on_end=ended),
+        # The artifacts are tried again, because the operator may have replaced the bundle.
+        resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
+        replanning=Replanning(replan=rollout.replan, follows_joins=True),
+        precedence=Precedence(preempts=preempts),
+    )
 )

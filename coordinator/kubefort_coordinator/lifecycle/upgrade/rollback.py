@@ -194,7 +194,7 @@ class DistributePreviousArtifacts(DistributeArtifacts):
     def title(self) -> str:
         return f"Download the {self.version} binaries and images to the upgraded hosts"
 
-    def hosts(self, coordinator: Coordinator) -> list[HostRecord]:
+    def recipients(self, coordinator: Coordinator) -> list[HostRecord]:
         hosts = [coordinator.records.require_host(name) for name in _hosts_in_order(plan_of(coordinator))]
         return [host for host in hosts if host.node_upgrade is None or host.node_upgrade.done]
 

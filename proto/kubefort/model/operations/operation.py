@@ -59,22 +59,6 @@ class GateSettings(Document, frozen=True):
     min_pod_uptime_s: Seconds = rollout_defaults.MIN_POD_UPTIME_S
 
 
-class Split(Document, frozen=True):
-    """A batch that a running rollout has changed.
-
-    Attributes:
-        step: The title of a phase that changes the batch.
-        first: The hosts that take its place. The remaining hosts follow in new batches.
-        failed: Those batches grow from one host again.
-        last: Hosts that go after all others of their role and group.
-    """
-
-    step: str
-    first: tuple[str, ...]
-    failed: bool = False
-    last: tuple[str, ...] = ()
-
-
 UNLABELED = ""
 """The key in RolloutOptions.zones of the workers that have no zone."""
 
@@ -89,7 +73,6 @@ class RolloutOptions(Document, frozen=True, kw_only=True):
         groups: Names, shell patterns or label selectors of workers, changed group by group. All other workers go last.
         skipped: Workers that are not changed, and that the gates ignore.
         skip_unreachable: Also skip workers whose agent is not connected when the operation starts.
-        splits: The coordinator adds to these while the operation runs.
         zones: Zone → all its workers, for each zone with one of `hosts`. Those without a zone have the key "". It is
             empty if no worker has a zone. The coordinator fills this in.
         new_defaults: The hosts that also get the flags and files of this Kubefort version. The coordinator fills it in.
@@ -101,7 +84,6 @@ class RolloutOptions(Document, frozen=True, kw_only=True):
     gate: GateSettings = GateSettings()
     skipped: tuple[str, ...] = ()
     skip_unreachable: bool = False
-    splits: tuple[Split, ...] = ()
     zones: dict[str, tuple[str, ...]] = {}
     new_defaults: tuple[str, ...] = ()
 
@@ -534,7 +516,7 @@ class PhaseState(Document, frozen=True):
         started: A Unix time, or 0 if the phase has not started. `ended` works the same way.
         waiting_for: What the phase is currently waiting for.
         warnings: Lines to show the operator after the phase finishes.
-        batch: The hosts of a rollout's batch, if the phase has no single `host`. A summary leaves them out.
+        batch: The hosts that the phase acts on, if it has no `host`. A summary leaves them out.
         queued: Whether a host of the operation takes turns with others to download. No timeout counts that time.
     """
 

@@ -531,14 +531,10 @@ class OperationRecord(Document, frozen=True):
         withdrawn: Whether it failed before it changed anything, so that resuming starts it from the beginning.
         request: "<planner>:<digest>" of the request that its queue was planned for; "" if it was started on its own.
             Only "<planner>" remains after operations were removed from the queue.
-        gave_way: Whether it has let a repair go first, and has yet to check again.
+        overtaken: Whether it has let a repair go first, and has yet to check again.
         waiting_since: The Unix time at which a long, unplanned wait of the running phase began, or 0.
-        paced: Whether its batches have been set to start with one host, since it began or last failed.
-        soaked_s: For how many seconds the cluster has stayed healthy at the current gate, in whole minutes.
         timers: The seconds that the running phase has used of its deadline and of its hosts' bounds, for a new leader.
         host_resumes: How often the joining host itself has resumed it.
-        tolerated_problems: What was already wrong with the cluster when its rollout started.
-        worked: The steps of the connectivity check that passed on the hosts of its current batch before they changed.
     """
 
     state: OperationState
@@ -549,10 +545,6 @@ class OperationRecord(Document, frozen=True):
     withdrawn: bool = False
     request: str = ""
     host_resumes: int = 0
-    tolerated_problems: HealthBaseline | None = None
-    worked: dict[str, tuple[Step, ...]] = {}
-    gave_way: bool = False
-    paced: bool = False
-    soaked_s: float = 0.0
+    overtaken: bool = False
     waiting_since: float = 0.0
     timers: dict[str, float] = {}

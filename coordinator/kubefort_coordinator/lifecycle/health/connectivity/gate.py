@@ -11,10 +11,9 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.agents.connectivity_results import NodeCheckResult
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait
-from kubefort_coordinator.core.state.records.documents import OperationRecord
+from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait, operation_id
 from kubefort_coordinator.lifecycle.health.connectivity import check, reporting
-from kubefort_coordinator.lifecycle.rollout import cordon, pods_gate
+from kubefort_coordinator.lifecycle.rollout import cordon, pods_gate, records
 
 REUSE_S = 60.0
 """A node that was a peer in the check of the last batch is not checked again this soon."""
@@ -23,19 +22,10 @@ IN_BATCH_S = 60.0
 """How long a host is checked while others of its batch still change."""
 
 
-def _running_rollout(coordinator: Coordinator) -> OperationRecord:
-    """Return the running operation that has these phases. Two rollouts never run at the same time."""
-    running = coordinator.records.running()
-    return next(
-        operation
-        for operation in running
-        if any(phase.name == RecordConnectivity.name for phase in operation.state.phases)
-    )
-
-
-def _recent_results(coordinator: Coordinator, rollout: OperationRecord, names: list[str]) -> dict[str, NodeCheckResult]:
+def _recent_results(coordinator: Coordinator, names: list[str]) -> dict[str, NodeCheckResult]:
     """Return the stored results of these nodes that are from the last REUSE_S, and from after the rollout began."""
-    rollout_age_s = coordinator.clock() - rollout.state.created
+    rollout = records.running_operation(coordinator)
+    rollout_age_s = coordinator.clock() - rollout.state.created if rollout else 0.0
     cutoff = coordinator.monotonic() - min(REUSE_S, rollout_age_s)
     stored = reporting.current(coordinator)
     return {name: stored[name] for name in names if name in stored and stored[name].at > cutoff}
@@ -46,17 +36,20 @@ def _worked_before_earlier_rollout(coordinator: Coordinator, name: str) -> tuple
     host = coordinator.records.require_host(name)
     if host.cordon and host.cordon.needs:
         return host.cordon.needs
-    recorded = [operation.worked[name] for operation in coordinator.records.operations() if name in operation.worked]
-    return recorded[-1] if host.attempt and recorded else ()
+    if host.attempt:
+        for operation in reversed(coordinator.records.operations()):
+            passed_steps = records.of(coordinator.records, operation.state.id).passed_steps
+            if name in passed_steps:
+                return passed_steps[name]
+    return ()
 
 
 @dataclass(frozen=True)
 class RecordConnectivity(BatchPhase):
     """Record what works on a sample of `hosts` before they change. It never waits, and a resume keeps the record.
 
-    The record is `worked` in the operation: host → the steps of the check that passed. It holds one batch at a
-    time, and CheckConnectivity requires the same steps afterwards. `done` says whether a host has already been
-    changed.
+    The record is RolloutRecord.passed_steps. It holds one batch at a time, and CheckConnectivity requires the same
+    steps afterwards. `done` says whether a host has already been changed.
     """
 
     done: Callable[[str], bool] = field(default=lambda name: False, compare=False, repr=False)
@@ -66,17 +59,14 @@ class RecordConnectivity(BatchPhase):
     def title(self) -> str:
         return f"Record what works for pods on {format_names(self.hosts)}"
 
-    def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:
-        return ()
-
     async def run(self, coordinator: Coordinator) -> Outcome:
-        rollout = _running_rollout(coordinator)
+        rollout = records.running(coordinator)
         names = [name for name in self.hosts if not self.done(name)][: check.SAMPLE]
-        is_already_recorded = any(name in rollout.worked for name in self.hosts)
+        is_already_recorded = any(name in rollout.passed_steps for name in self.hosts)
         if not names or is_already_recorded:
             return DONE
 
-        results = _recent_results(coordinator, rollout, names)
+        results = _recent_results(coordinator, names)
         if len(results) < len(names):
             results = await check.run(coordinator, names, check.QUICK)
         worked: dict[str, tuple[Step, ...]] = {}
@@ -87,7 +77,7 @@ class RecordConnectivity(BatchPhase):
             worked[name] = _worked_before_earlier_rollout(coordinator, name) or (result.worked if result else ())
             if result and any(fault.kind == "slow" for fault in result.faults):
                 slow.append(name)
-        coordinator.records.put_operation(replace(_running_rollout(coordinator), worked=worked))
+        records.update_running(coordinator, passed_steps=worked)
         return Done(f"the check of {format_names(slow)} timed out, so later only its first steps count" if slow else "")
 
 
@@ -121,7 +111,8 @@ class CheckConnectivity(BatchPhase):
             progress.began_at = now
         if now < progress.next_check_at:
             return Wait(progress.waiting_for, progress.next_check_at - now)
-        worked = {name: steps for name, steps in _running_rollout(coordinator).worked.items() if name in self.hosts}
+        passed_steps = records.running(coordinator).passed_steps
+        worked = {name: steps for name, steps in passed_steps.items() if name in self.hosts}
         waiting_for = await check_and_release(coordinator, worked)
         if not waiting_for:
             return DONE
@@ -140,7 +131,7 @@ class CheckConnectivity(BatchPhase):
             return Wait(waiting_for, pause_s)
         return Pause(
             f"after {self.settings.timeout_s:.0f} s, still waiting for {waiting_for}",
-            f"run `kfctl doctor`, fix the problem, then run `kfctl operation resume {self.operation_id(coordinator)}`; "
+            f"run `kfctl doctor`, fix the problem, then run `kfctl operation resume {operation_id()}`; "
             "to continue without this check, re-run the command with --ignore-gates connectivity\n"
             "a drained node stays cordoned until its pods work, or until you run `kfctl node uncordon`",
         )
@@ -152,12 +143,8 @@ async def release_in_batch(coordinator: Coordinator, name: str) -> str | None:
     This acts only in a batch of several hosts, where the drain of another host may need this node, and waits for at
     most IN_BATCH_S. Everything else is left to CheckConnectivity.
     """
-    worked_in_batch: Mapping[str, tuple[Step, ...]] = {}
-    for operation in coordinator.records.running():
-        if name in operation.worked:
-            worked_in_batch = operation.worked
-            break
-    if len(worked_in_batch) <= 1 or not coordinator.records.require_host(name).cordon:
+    worked_in_batch = records.running(coordinator).passed_steps
+    if len(worked_in_batch) <= 1 or name not in worked_in_batch or not coordinator.records.require_host(name).cordon:
         return None
     waiting_for = await check_and_release(coordinator, {name: worked_in_batch[name]})
     waited_s = coordinator.timers.elapsed("pods-work", name, active=bool(waiting_for))

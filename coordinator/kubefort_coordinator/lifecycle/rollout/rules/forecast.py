@@ -343,7 +343,7 @@ class _Rollout:
             kind="", batch=tuple(batch), visited=tuple(batch), is_rollback=self._plan.is_rollback
         )
         record = health.count_pods(before, record, self._now)
-        after = self._placement.view_of(counts.workload for counts in record.stakes)
+        after = self._placement.view_of(counts.workload for counts in record.pod_counts)
         waits = health.missing(after, record, health.short_of_pods(after, record, gate))
         for workload, waiting_for in waits.items():
             pods = after.pods_of(workload)

@@ -76,7 +76,7 @@ class BatchBaseline(Document, frozen=True):
 
     Attributes:
         kind: The kind of the operation. A new attempt of that kind can continue the record.
-        stakes: The counts of each controller that has pods at stake.
+        pod_counts: The counts of each controller that has pods at stake.
         visited: The hosts of all batches, including this one.
         everywhere: All pods are at stake, because the batch is a control-plane host or has canaries.
         is_rollback: The hosts that have not been visited may be what breaks pods.
@@ -85,7 +85,7 @@ class BatchBaseline(Document, frozen=True):
     """
 
     kind: str
-    stakes: tuple[PodCounts, ...] = ()
+    pod_counts: tuple[PodCounts, ...] = ()
     batch: tuple[str, ...] = ()
     visited: tuple[str, ...] = ()
     everywhere: bool = False
@@ -309,7 +309,7 @@ def count_pods(
             )
             all_counts.append(counts)
     restarts = {host: count for host in record.batch if (count := _restarts_of_staying_pods(view, host))}
-    return replace(record, stakes=tuple(_counts_that_fit(all_counts)), restarts=restarts)
+    return replace(record, pod_counts=tuple(_counts_that_fit(all_counts)), restarts=restarts)
 
 
 def _restarts_of_staying_pods(view: View, host: str) -> int:
@@ -338,13 +338,13 @@ def _is_at_stake(pod: PodView, record: BatchBaseline, visited: Collection[str], 
 def after_recovery(view: View, record: BatchBaseline) -> BatchBaseline:
     """Return the record for the time after the displaced pods have been replaced, such as a soak."""
     all_counts = []
-    for counts in record.stakes:
+    for counts in record.pod_counts:
         if counts.displaced == 0:
             all_counts.append(counts)
             continue
         creation_times = [pod.created for pod in view.by_owner.get(counts.owner, ()) if pod.is_ready]
         all_counts.append(replace(counts, displaced=0, newest=max(creation_times, default=counts.newest)))
-    return replace(record, stakes=tuple(all_counts))
+    return replace(record, pod_counts=tuple(all_counts))
 
 
 def _working_pods(view: View, record: BatchBaseline, counts: PodCounts) -> list[PodView]:
@@ -364,7 +364,7 @@ def short_of_pods(view: View, record: BatchBaseline, gate: GateSettings) -> list
     """Return the controllers that have lost pods for which the rollout may answer. `missing` needs their owners."""
     visited = set(record.visited)
     short = []
-    for counts in record.stakes:
+    for counts in record.pod_counts:
         working = _working_pods(view, record, counts)
         if len(working) >= counts.ready or counts.workload.matches(gate.ignored_workloads):
             continue
@@ -490,7 +490,7 @@ def pods_of_last_batch(view: View, baseline: WorkloadBaseline, record: BatchBase
     if record.is_rollback:
         return []
     hosts = [host for host in record.batch if host in baseline.changed]
-    had_unready_pods = {counts.owner for counts in record.stakes if counts.unready > 0}
+    had_unready_pods = {counts.owner for counts in record.pod_counts if counts.unready > 0}
     pods = []
     for host in hosts:
         for pod in view.pods_on(host):
@@ -499,7 +499,7 @@ def pods_of_last_batch(view: View, baseline: WorkloadBaseline, record: BatchBase
             # Such a pod may have been broken before the batch. If it was not, `missing` waits for it.
             if pod.is_ready or pod.owner not in had_unready_pods:
                 pods.append(pod)
-    newest_before = max((counts.newest for counts in record.stakes), default=baseline.newest)
+    newest_before = max((counts.newest for counts in record.pod_counts), default=baseline.newest)
     has_new_pod = any(pod.created > newest_before for pod in pods)
     has_restarted_pod = any(_restarts_of_staying_pods(view, host) > record.restarts.get(host, 0) for host in hosts)
     if baseline.proven or has_new_pod or has_restarted_pod:
@@ -567,7 +567,7 @@ def undrained_hosts(view: View, baseline: WorkloadBaseline, record: BatchBaselin
 
 def _counts_with_moving_pods(baseline: WorkloadBaseline, record: BatchBaseline) -> Iterator[PodCounts]:
     """Yield the counts of the stable workloads whose pods the batch evicts."""
-    for counts in record.stakes:
+    for counts in record.pod_counts:
         is_replaced = counts.owner.kind != "Pod" and not counts.owner.is_daemon_set and counts.owner not in OWN
         if is_replaced and counts.displaced > 0 and digest(counts.owner) in baseline.stable:
             yield counts

@@ -5,13 +5,15 @@ from typing import Any
 
 import pytest
 from kubefort.model.hosts.status import Facts
-from kubefort.model.operations.operation import ConfigureArguments, Split
+from kubefort.model.operations.operation import ConfigureArguments
 from kubefort.model.settings.cluster import Cluster, Role
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import Phase
+from kubefort_coordinator.core.engine.phase import OPERATION_ID, Phase
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, CoordinatorSettings, HostRecord
 from kubefort_coordinator.lifecycle.reconfigure import settings
 from kubefort_coordinator.registry import with_features
+
+from tests.support.coordinator.rollouts import batch_with
 
 NAMES = tuple(f"h{index:03}" for index in range(500))
 MOTD = {"path": "/etc/motd", "content": "hello", "allHosts": True}
@@ -45,7 +47,7 @@ def changes(coordinator: Coordinator, **arguments: Any) -> list[Phase]:
 
 
 def sizes(coordinator: Coordinator, **arguments: Any) -> list[int]:
-    return [len(phase.batch) for phase in changes(coordinator, **arguments)]
+    return [len(phase.hosts) for phase in changes(coordinator, **arguments)]
 
 
 @pytest.mark.parametrize("fields", [{"files": [MOTD]}, {"sysctls": {"vm.swappiness": "1"}}, {"kernel_modules": ["a"]}])
@@ -67,5 +69,7 @@ def test_file_that_no_worker_gets_leaves_them_out(coordinator: Coordinator) -> N
 
 def test_batches_grow_from_one_host_again_after_a_failure(coordinator: Coordinator) -> None:
     fields = {"files": [MOTD]}
-    split = Split(step=changes(coordinator, fields=fields)[5].title, first=(), failed=True)
-    assert sizes(coordinator, fields=fields, splits=(split,))[3:] == [1, 6, 1, 6, 56, 427]
+    with OPERATION_ID.set("configure-1"):
+        batch = batch_with(settings.phases(ConfigureArguments(hosts=NAMES, fields=fields), coordinator), NAMES[10])
+        batch.tracker.grow_from_one_host(batch.position, batch.hosts)
+        assert sizes(coordinator, fields=fields)[3:] == [1, 6, 1, 6, 56, 427]

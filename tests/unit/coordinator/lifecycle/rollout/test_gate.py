@@ -6,6 +6,7 @@ import re
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.operations.operation import GateSettings, OperationState, PhaseState, RolloutOptions
+from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Wait
@@ -143,15 +144,15 @@ def test_gate_command_blocks_until_it_succeeds(cluster, tmp_path):
 
 def test_between_two_lists_the_gate_reads_a_node_whose_agent_has_gone(cluster, api):
     cluster.api.pin("nodes", cluster.node("w1"), NOT_READY)
-    cluster.coordinator.node_sample.listed(5000, cluster.now)
+    cluster.coordinator.memory(NodeSample).listed(5000, cluster.now)
     assert nodes_blocker(cluster) is None
     cluster.stop_agent("w1")
     assert ("w1" in nodes_blocker(cluster), api.listed) == (True, 0)
 
 
 def test_the_gate_after_a_control_plane_host_lists_all_nodes(cluster, api):
-    cluster.coordinator.node_sample.listed(5000, cluster.now)
-    cluster.coordinator.node_sample.changing("cp1")
+    cluster.coordinator.memory(NodeSample).listed(5000, cluster.now)
+    cluster.coordinator.memory(NodeSample).changing("cp1")
     nodes_blocker(cluster)
     assert api.listed == 1
 
@@ -159,7 +160,7 @@ def test_the_gate_after_a_control_plane_host_lists_all_nodes(cluster, api):
 def test_between_two_lists_each_gate_reads_the_batch_before_it(cluster, api):
     cluster.api.pin("nodes", cluster.node("w1"), NOT_READY)
     start_repair(cluster)
-    cluster.coordinator.node_sample.listed(5000, cluster.now)
+    cluster.coordinator.memory(NodeSample).listed(5000, cluster.now)
     *_, gate = rollout.phases(RolloutOptions(hosts=("w1",)), cluster.coordinator, lambda batch: [Restart(hosts=batch)])
     assert ("node w1 to be Ready" in waits(run(cluster, gate)), api.listed) == (True, 0)
 

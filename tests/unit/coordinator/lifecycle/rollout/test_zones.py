@@ -3,15 +3,17 @@
 import pytest
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import ZONE
-from kubefort.model.operations.operation import RestartArguments, RolloutOptions, Split
+from kubefort.model.operations.operation import RestartArguments, RolloutOptions
 from kubefort.model.settings.cluster import NodePool, RebootSchedule
 from kubefort_coordinator.core.engine import node_zones
+from kubefort_coordinator.core.engine.phase import OPERATION_ID
 from kubefort_coordinator.features.reboot import schedule
 from kubefort_coordinator.lifecycle import rollout
 from kubefort_coordinator.lifecycle.upgrade.node_phases import UpgradeNodes
 from msgspec.structs import replace
 
 from tests.explore.api_outages import hang, refuse_connections
+from tests.support.coordinator.rollouts import batch_with
 
 WORKERS = "a1 b1 a2 b2 a3 b3 c1"
 
@@ -41,10 +43,14 @@ def resolved(cluster, **options):
     return rollout.resolve(RolloutOptions(**options), cluster.coordinator)
 
 
+def phases_of(cluster, options):
+    return rollout.phases(options, cluster.coordinator, lambda batch: [UpgradeNodes(hosts=batch)])
+
+
 def outline(cluster, options):
     """Return the batches of workers."""
-    phases = rollout.phases(options, cluster.coordinator, lambda batch: [UpgradeNodes(hosts=batch)])
-    batches = ["+".join(phase.batch) for phase in phases if isinstance(phase, UpgradeNodes)]
+    phases = phases_of(cluster, options)
+    batches = ["+".join(phase.hosts) for phase in phases if isinstance(phase, UpgradeNodes)]
     return " ".join(batch for batch in batches if batch != "cp1")
 
 
@@ -66,25 +72,33 @@ def test_batches_have_a_part_of_one_zone(cluster, workers, options, expected):
     assert outline(cluster, resolved(cluster, **{"max_unavailable": "100%", **options})) == expected
 
 
-@pytest.mark.parametrize(
-    ("first", "last", "expected"),
-    [
-        (("a2",), ("a1",), "a2 a3 b1+b2 b3 c1 a1"),
-        (("b2", "b3"), (), "b2+b3 b1 c1 a1+a2 a3"),
-        (("a1", "a2", "a3", "b1"), (), "a1+a2 a3 b1 b2+b3 c1"),
-    ],
-)
-def test_hosts_that_are_put_off_go_last_and_a_split_keeps_the_rules(cluster, first, last, expected):
+def test_a_postponed_host_goes_after_the_other_zones(cluster):
     join(cluster, WORKERS)
-    split = Split(UpgradeNodes(hosts=("a1", "a2")).title, first, last=last)
-    assert outline(cluster, resolved(cluster, max_unavailable="100%", splits=(split,))) == expected
+    options = resolved(cluster, max_unavailable="100%")
+    with OPERATION_ID.set("upgrade-1"):
+        batch = batch_with(phases_of(cluster, options), "a1")
+        batch.begin_as_planned()
+        batch.tracker.postpone("a1")
+        assert outline(cluster, options) == "a2 a3 b1+b2 b3 c1 a1"
+
+
+def test_a_zone_that_is_passed_over_goes_last(cluster):
+    join(cluster, WORKERS)
+    options = resolved(cluster, max_unavailable="100%")
+    with OPERATION_ID.set("upgrade-1"):
+        batch = batch_with(phases_of(cluster, options), "a1")
+        batch.tracker.choose(batch.position, ("b2", "b3"))
+        assert outline(cluster, options) == "b2+b3 b1 c1 a1+a2 a3"
 
 
 def test_the_small_rest_of_a_zone_does_not_start_the_growth_again(cluster):
     join(cluster, " ".join(f"a{number}" for number in range(9)))
     join(cluster, " ".join(f"b{number}" for number in range(71)))
-    split = Split(UpgradeNodes(hosts=("a7", "a8")).title, ("a8",))
-    batches = outline(cluster, resolved(cluster, splits=(split,))).split()
+    options = resolved(cluster)
+    with OPERATION_ID.set("upgrade-1"):
+        batch = batch_with(phases_of(cluster, options), "a7")
+        batch.tracker.choose(batch.position, ("a8",))
+        batches = outline(cluster, options).split()
     assert [len(batch.split("+")) for batch in batches[:6]] == [1, 2, 4, 1, 1, 8]
 
 

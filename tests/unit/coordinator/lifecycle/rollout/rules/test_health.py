@@ -256,5 +256,5 @@ def test_the_records_stay_small_and_a_tenant_cannot_push_another_one_out() -> No
     batch_baseline = health.count_pods(cluster, BATCH, NOW)
     baseline = health.take_baseline(cluster, "reboot", NOW)
     assert max(len(encode(batch_baseline)), len(encode(baseline))) < 2**20
-    assert pod.owner in [counts.owner for counts in batch_baseline.stakes]
+    assert pod.owner in [counts.owner for counts in batch_baseline.pod_counts]
     assert health.digest(pod.owner) in baseline.stable
