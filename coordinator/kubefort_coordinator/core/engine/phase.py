@@ -133,20 +133,6 @@ class Phase(ABC):
         """Make as much progress as is possible without waiting."""
 
 
-@dataclass(frozen=True)
-class BatchPhase(Phase):
-    """A phase for one batch of a rollout. Pass either `hosts` or a single `host`; the other follows from it."""
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        if len(self.hosts) == 1:
-            object.__setattr__(self, "host", self.hosts[0])
-
-    def unchanged(self, coordinator: Coordinator) -> tuple[str, ...]:
-        """Return the hosts that the phase has yet to start changing."""
-        return self.hosts
-
-
 def wait_for_all(waits: Sequence[str | None], retry_after: float = 5.0, *, later: int = 0) -> Outcome:
     """Return a Wait with the first of `waits` and a count of the rest, or DONE if there is nothing to wait for.
 

@@ -36,7 +36,6 @@ from kubefort_coordinator.core.engine.operation import (
     Resumption,
 )
 from kubefort_coordinator.core.engine.phase import (
-    BatchPhase,
     Done,
     Outcome,
     Pause,
@@ -49,6 +48,7 @@ from kubefort_coordinator.lifecycle import rollout
 from kubefort_coordinator.lifecycle.hosts import etcd_members, host_health
 from kubefort_coordinator.lifecycle.objects import writes
 from kubefort_coordinator.lifecycle.rollout import cordon, detach, drain
+from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 from kubefort_coordinator.lifecycle.rollout.cordon import return_to_service
 from kubefort_coordinator.lifecycle.rollout.evict import require_evictable
 from kubefort_coordinator.lifecycle.rollout.rules.drain import refusals_without_drain

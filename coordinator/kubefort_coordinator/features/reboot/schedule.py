@@ -13,10 +13,9 @@ from kubefort.model.settings.cluster import CONTROL_PLANE, RebootSchedule
 
 from kubefort_coordinator.core import clocks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
 from kubefort_coordinator.lifecycle.hosts import host_health
-from kubefort_coordinator.lifecycle.rollout import health_gates
+from kubefort_coordinator.lifecycle.rollout import health_gates, node_zones
 from kubefort_coordinator.lifecycle.rollout.order import rollout_order
 from kubefort_coordinator.lifecycle.rollout.rules.zones import Zones
 

@@ -12,11 +12,12 @@ from kubefort.model.text import format_names
 
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Phase, Wait, wait_concurrently
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait, wait_concurrently
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle.address_changes import peer_urls
 from kubefort_coordinator.lifecycle.hosts import host_health
 from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 from kubefort_coordinator.lifecycle.rollout.restart import now
 
 

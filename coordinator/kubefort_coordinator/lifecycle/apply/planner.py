@@ -24,7 +24,6 @@ from kubefort.model.settings.cluster import Cluster, RunMode
 
 from kubefort_coordinator.core import hooks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.operation import require_kind
 from kubefort_coordinator.core.engine.planner import Planner, Steps, request_id
 from kubefort_coordinator.core.feature import installed_features, operation_types
@@ -38,6 +37,7 @@ from kubefort_coordinator.lifecycle.nodes import blockers
 from kubefort_coordinator.lifecycle.reconfigure import load_balancer
 from kubefort_coordinator.lifecycle.reconfigure.core_components import turned_off
 from kubefort_coordinator.lifecycle.reconfigure.validation import check_settings
+from kubefort_coordinator.lifecycle.rollout import node_zones
 
 _PODS_TIMEOUT_S = 5.0
 

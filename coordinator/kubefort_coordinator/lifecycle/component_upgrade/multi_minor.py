@@ -21,11 +21,11 @@ from kubefort.model.versions import parse
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.version_overrides import source
-from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.planner import Planner, Steps
 from kubefort_coordinator.core.util import off_loop
 from kubefort_coordinator.lifecycle.component_upgrade import etcd_steps, operation
 from kubefort_coordinator.lifecycle.hosts import runtimes
+from kubefort_coordinator.lifecycle.rollout import node_zones
 from kubefort_coordinator.lifecycle.upgrade.operation import (
     OPERATION_TYPE,
     check,

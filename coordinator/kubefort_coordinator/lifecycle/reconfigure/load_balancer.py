@@ -51,7 +51,6 @@ from kubefort_coordinator.core.engine.operation import (
 )
 from kubefort_coordinator.core.engine.phase import (
     DONE,
-    BatchPhase,
     Done,
     Outcome,
     Pause,
@@ -70,6 +69,7 @@ from kubefort_coordinator.lifecycle.objects import phases as objects
 from kubefort_coordinator.lifecycle.objects import writes
 from kubefort_coordinator.lifecycle.objects.kube_proxy import WaitForKubeProxy
 from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 from kubefort_coordinator.lifecycle.rollout.shift_traffic import HandOverVirtualIP
 
 POLL_INTERVAL_S = 1.0

@@ -24,7 +24,6 @@ from kubefort.model.text import first_lines
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import (
-    BatchPhase,
     Done,
     Outcome,
     Pause,
@@ -36,6 +35,7 @@ from kubefort_coordinator.core.state.records.changes import HostChanges
 from kubefort_coordinator.core.state.records.documents import Attempt, HostRecord
 from kubefort_coordinator.lifecycle.hosts import etcd_members, host_health, vip
 from kubefort_coordinator.lifecycle.rollout import changed_pods, cordon, pod_uptime
+from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 from kubefort_coordinator.lifecycle.rollout.changed_pods import PodsWatch
 from kubefort_coordinator.lifecycle.rollout.startup import ChangeVerdict, StabilityWatch, StartupWatch
 

@@ -17,13 +17,13 @@ from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.model.text import first_lines, format_names
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Phase, Wait, operation_id, wait_for_all
 from kubefort_coordinator.core.state.records.documents import HealthBaseline
 from kubefort_coordinator.lifecycle.hosts import host_health
 from kubefort_coordinator.lifecycle.rollout import cordon, health_gates, pod_uptime, pods_gate, records
 from kubefort_coordinator.lifecycle.rollout.api_metrics import Requests
+from kubefort_coordinator.lifecycle.rollout.node_sample import NodeSample
 from kubefort_coordinator.lifecycle.rollout.rules import batches, health, reader
 from kubefort_coordinator.lifecycle.rollout.rules.placement import Placement
 from kubefort_coordinator.lifecycle.rollout.rules.view import View

@@ -18,7 +18,6 @@ from kubefort.system import file_status, files
 from kubefort.system.paths import KUBERNETES
 from kubefort.system.process import CommandFailed, run
 
-from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.artifacts.uploads import UPLOADS
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
@@ -26,6 +25,7 @@ from kubefort_coordinator.core.state.records.documents import HealthBaseline, Ho
 from kubefort_coordinator.lifecycle.hosts.etcd_members import list_members, member_health
 from kubefort_coordinator.lifecycle.rollout import api_metrics as metrics
 from kubefort_coordinator.lifecycle.rollout.api_metrics import Requests
+from kubefort_coordinator.lifecycle.rollout.node_sample import NodeSample
 
 ERROR_RATIO_MARGIN = 0.01
 """Fraction of API requests that may fail in addition to the baseline error ratio."""

@@ -9,11 +9,11 @@ from kubefort.model.operations.phases import GATE, current_position
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.operation import OperationType
-from kubefort_coordinator.core.engine.phase import OPERATION_ID, BatchPhase, Phase
+from kubefort_coordinator.core.engine.phase import OPERATION_ID, Phase
 from kubefort_coordinator.core.state.records.documents import OperationRecord
-from kubefort_coordinator.lifecycle.rollout import records
+from kubefort_coordinator.lifecycle.rollout import node_zones, records
+from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 from kubefort_coordinator.lifecycle.rollout.gate import HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.lifecycle.rollout.tracker import Trackers
 

@@ -24,10 +24,9 @@ from kubefort.model.text import format_names
 
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.state.records.documents import HostRecord
-from kubefort_coordinator.lifecycle.rollout import new_defaults
+from kubefort_coordinator.lifecycle.rollout import new_defaults, node_zones
 from kubefort_coordinator.lifecycle.rollout.gate import CheckCluster, HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.lifecycle.rollout.order import in_journalled_order, rollout_order
 from kubefort_coordinator.lifecycle.rollout.progress import CONTROL_PLANE_GROUP, Batch, BatchRules

@@ -26,13 +26,14 @@ from kubefort_coordinator.core.engine.operation import (
     Replanning,
     Resumption,
 )
-from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Outcome, Phase, wait_for_all
+from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, wait_for_all
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle import rollout
 from kubefort_coordinator.lifecycle.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.lifecycle.hosts import host_health, vip
 from kubefort_coordinator.lifecycle.replication.store import with_single_coordinator
 from kubefort_coordinator.lifecycle.replication.store_phases import LeaveEtcd
+from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 from kubefort_coordinator.lifecycle.self_upgrade import packages
 from kubefort_coordinator.lifecycle.self_upgrade.packages import stored_packages
 from kubefort_coordinator.lifecycle.upgrade.batched_updates import in_batches

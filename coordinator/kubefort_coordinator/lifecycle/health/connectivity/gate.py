@@ -11,9 +11,10 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.agents.connectivity_results import NodeCheckResult
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.phase import DONE, BatchPhase, Done, Outcome, Pause, Wait, operation_id
+from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Wait, operation_id
 from kubefort_coordinator.lifecycle.health.connectivity import check, reporting
 from kubefort_coordinator.lifecycle.rollout import cordon, pods_gate, records
+from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 
 REUSE_S = 60.0
 """A node that was a peer in the check of the last batch is not checked again this soon."""

@@ -6,7 +6,6 @@ import re
 import pytest
 from kubefort.errors import Unavailable
 from kubefort.model.operations.operation import GateSettings, OperationState, PhaseState, RolloutOptions
-from kubefort_coordinator.core.agents.node_sample import NodeSample
 from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.engine.executor import Executor
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, Wait
@@ -15,6 +14,7 @@ from kubefort_coordinator.lifecycle import rollout
 from kubefort_coordinator.lifecycle.rollout import health_gates
 from kubefort_coordinator.lifecycle.rollout.api_metrics import Requests
 from kubefort_coordinator.lifecycle.rollout.gate import HealthGate, NextBatch, RecordProblems
+from kubefort_coordinator.lifecycle.rollout.node_sample import NodeSample
 from kubefort_coordinator.lifecycle.rollout.restart import Restart
 
 from tests.explore.api_outages import refuse_connections

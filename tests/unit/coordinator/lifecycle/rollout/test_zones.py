@@ -5,10 +5,10 @@ from kubefort.errors import InvalidInput
 from kubefort.kubeadm.names import ZONE
 from kubefort.model.operations.operation import RestartArguments, RolloutOptions
 from kubefort.model.settings.cluster import NodePool, RebootSchedule
-from kubefort_coordinator.core.engine import node_zones
 from kubefort_coordinator.core.engine.phase import OPERATION_ID
 from kubefort_coordinator.features.reboot import schedule
 from kubefort_coordinator.lifecycle import rollout
+from kubefort_coordinator.lifecycle.rollout import node_zones
 from kubefort_coordinator.lifecycle.upgrade.node_phases import UpgradeNodes
 from msgspec.structs import replace
 

@@ -1,7 +1,7 @@
 """The Nodes that health gates read in a rollout of one host at a time."""
 
 import pytest
-from kubefort_coordinator.core.agents.node_sample import LIST_INTERVAL_S, NodeSample
+from kubefort_coordinator.lifecycle.rollout.node_sample import LIST_INTERVAL_S, NodeSample
 
 
 @pytest.mark.parametrize("nodes", [50, 500, 5000])
