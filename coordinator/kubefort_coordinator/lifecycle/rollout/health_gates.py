@@ -168,7 +168,7 @@ async def requests(coordinator: Coordinator) -> dict[str, Requests]:
     """Return the current request counters of each API server, by host."""
     names = [host.name for host in coordinator.hosts.control_planes()]
     texts = await asyncio.gather(*(coordinator.kubernetes(name).metrics() for name in names))
-    return dict(zip(names, map(metrics.requests, texts), strict=True))
+    return {name: await asyncio.to_thread(metrics.requests, text) for name, text in zip(names, texts, strict=True)}
 
 
 def errors_blocker(now: Mapping[str, Requests], then: Mapping[str, Requests], baseline: HealthBaseline) -> str | None:
