@@ -53,6 +53,7 @@ class FindingType:
         severity: Severity | None = None,
         subject: str = "",
         variant: str = "",
+        operation: str = "",
     ) -> Finding:
         """Return an occurrence of this finding. Pass the message, fixes or severity only if the evidence decides them.
 
@@ -62,7 +63,7 @@ class FindingType:
             message = self.summary
         if fixes is None:
             fixes = self.fixes_for(hosts[0] if hosts else "")
-        return Finding(self.id, message, detail, fixes, hosts, severity or self.severity, subject, variant)
+        return Finding(self.id, message, detail, fixes, hosts, severity or self.severity, subject, variant, operation)
 
     def check(self, message: str, *, parameter: str = "", severity: Severity | None = None) -> Check:
         """Return an occurrence in the form that an agent sends. Pass `severity` only if the evidence decides it."""
@@ -490,15 +491,9 @@ HOST_REFUSED = declare(
 IDENTITY_INVALID = declare(
     "IdentityInvalid", "error", "the agent's client certificate is invalid", fixes.readmit("{host}")
 )
-AGENT_DISCONNECTED = declare(
-    "AgentDisconnected",
-    "error",
-    "the agent is not connected",
-    fixes.power_on("{host}", "power {host} on, if it is off"),
-)
-"""Its fix is for the hosts of a large group, of which only the name is known. So is that of HOST_OFF."""
+AGENT_DISCONNECTED = declare("AgentDisconnected", "error", "the agent is not connected")
 HOST_UNREACHABLE = declare("HostUnreachable", "error", "the host is unreachable")
-HOST_OFF = declare("HostPoweredOff", "error", "the host is powered off", fixes.power_on("{host}", "power {host} on"))
+HOST_OFF = declare("HostPoweredOff", "error", "the host is powered off")
 HOST_FENCED = declare("HostFenced", "error", "the host is fenced")
 HOST_HELD_OFF = declare(
     "HostHeldOff",
@@ -899,6 +894,8 @@ ETCD_OUTDATED = declare(
         "with a new bundle of another patch release", "kfctl", "upgrade", "apply", "--component", "etcd", "VERSION"
     ),
 )
+OUTDATED_RUNTIMES = (CONTAINERD_OUTDATED.id, RUNC_OUTDATED.id)
+OUTDATED = (KUBERNETES_OUTDATED.id, ETCD_OUTDATED.id, *OUTDATED_RUNTIMES)
 
 # The machine on which kfctl runs.
 UNIT_NOT_RUNNING = declare("UnitNotRunning", "error", "a Kubefort service is not running on this host")

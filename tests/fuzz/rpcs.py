@@ -22,7 +22,6 @@ import grpc.aio
 import msgspec
 import structlog
 from kfctl.output import certificates, status, vip
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.hosts.status import Event
@@ -207,10 +206,14 @@ async def _check_output(loopback: Loopback, result: Result) -> None:
             async for response in stub.WatchEvents(control_pb2.WatchEventsRequest(), timeout=LONG):
                 document.decode(response.event, Event, "an event")
         overview = document.decode(answer.overview, Overview, "the overview")
-        pages = [status.page(overview), status.hosts(overview), certificates.page(certificates.rows(overview), 0.0)]
+        pages = [
+            status.page(overview, overview.findings),
+            status.hosts(overview),
+            certificates.page(certificates.rows(overview), 0.0),
+        ]
         with contextlib.suppress(KubefortError):  # the cluster may have no virtual IP
             pages.append(vip.page(overview))
-        pages += [text for each in diagnose(overview) for text in msgspec.structs.astuple(each)]
+        pages += [text for each in overview.findings for text in msgspec.structs.astuple(each)]
     except Exception as error:  # noqa: BLE001 - any other exception is a finding
         result.crash("kfctl", error, "the state after a caller's requests")
         return

@@ -10,7 +10,6 @@ from typing import Any
 import grpc
 import grpc.aio
 import msgspec
-from kubefort.diagnosis import host_rows
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
@@ -177,9 +176,12 @@ class Client:
         version_skew.warn(answer.version)
         return answer
 
-    async def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS) -> Overview:
-        """Return the state of the cluster, with the hosts that `query` selects and a summary of all hosts."""
-        return await self._overview(query, wire.GetOverviewRequest())
+    async def overview(self, query: fleet.HostQuery = fleet.ALL_HOSTS, *, with_last_check: bool = False) -> Overview:
+        """Return the state of the cluster, with the hosts that `query` selects and a summary of all hosts.
+
+        With `with_last_check`, the findings and the hosts' states include the result of a recent health check.
+        """
+        return await self._overview(query, wire.GetOverviewRequest(with_last_check=with_last_check))
 
     async def _overview(self, query: fleet.HostQuery, request: wire.GetOverviewRequest) -> Overview:
         """Return the overview with all selected hosts.
@@ -191,13 +193,14 @@ class Client:
         ordered_names = [host.name for host in overview.hosts] + remaining_names
         while remaining_names:
             next_query = fleet.HostQuery(names=tuple(remaining_names[:_MAX_NAMES_PER_REQUEST]), brief=query.brief)
-            page, omitted_names = await self._overview_page(next_query, wire.GetOverviewRequest())
+            next_request = wire.GetOverviewRequest(with_last_check=overview.health is not None)
+            page, omitted_names = await self._overview_page(next_query, next_request)
             for host in page.hosts:
                 hosts_by_name.setdefault(host.name, host)
             remaining_names = omitted_names + remaining_names[_MAX_NAMES_PER_REQUEST:]
         # A host may have been removed between two requests.
         hosts = tuple(hosts_by_name[name] for name in ordered_names if name in hosts_by_name)
-        return host_rows.with_states(msgspec.structs.replace(overview, hosts=hosts))
+        return msgspec.structs.replace(overview, hosts=hosts)
 
     async def _overview_page(
         self, query: fleet.HostQuery, request: wire.GetOverviewRequest

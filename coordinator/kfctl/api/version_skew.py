@@ -1,9 +1,12 @@
 """Tell the operator which kfctl to install if the coordinator has another version."""
 
 import click
-from kubefort import __version__
+from kubefort import __version__, findings
 from kubefort.errors import KubefortError, Refused
 from kubefort.model import document
+from kubefort.model.reports import fixes
+from kubefort.model.reports.health import Finding
+from kubefort.model.reports.overview import Overview
 from kubefort.model.text import printable
 
 _WARNED = "kfctl.warned_about_version"
@@ -42,6 +45,14 @@ def misunderstanding(problem: str, coordinator_version: str) -> Refused:
         f"kfctl has version {__version__}, but the coordinator has another, and {problem}",
         "run `kfctl version` on the coordinator's host, and install that version of kfctl, or run the command there",
     )
+
+
+def findings_of(overview: Overview) -> tuple[Finding, ...]:
+    """Return the coordinator's findings. If it is too old to send any, that is an error, and no sign of health."""
+    if overview.findings is not None:
+        return overview.findings
+    error = misunderstanding("sends no findings, so the health of the cluster is unknown", overview.version)
+    return (findings.VERSION_MISMATCH.report(error.message, fixes=fixes.hinted(error.hint), severity="error"),)
 
 
 def explained(error: KubefortError, coordinator_version: str) -> KubefortError:

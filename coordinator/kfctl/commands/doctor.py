@@ -3,8 +3,7 @@
 from typing import Any
 
 import click
-lazy from kubefort.diagnosis.cluster import healthy
-lazy from kubefort.model.reports.health import Finding
+lazy from kubefort.model.reports.health import Finding, healthy
 lazy from kubefort.model.text import printable, printable_lines
 
 from kfctl.cli.host_options import host_selectors, query_of

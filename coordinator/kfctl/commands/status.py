@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 from kubefort.errors import KubefortError, Unavailable
-lazy from kubefort.diagnosis.cluster import diagnose, healthy
+lazy from kubefort.model.reports.health import healthy
 
 from kfctl.cli import contexts, hints
 from kfctl.cli.host_options import host_selectors, query_of, require_found, state_option
@@ -12,6 +12,7 @@ from kfctl.cli.options import Output, output_option, run
 lazy from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
 lazy from kfctl.actions.recovery import cluster_view, leaderless
 lazy from kfctl.api.client import call
+lazy from kfctl.api.version_skew import findings_of
 lazy from kfctl.cli.exit_codes import FAILED
 lazy from kfctl.local import full_disks, probes
 lazy from kfctl.output.formatting import echo_json
@@ -58,7 +59,7 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
             raise _explain_unavailable(error) from error
         raise
     require_found(overview)
-    findings = hints.findings_with_cluster(with_local_missing_data(diagnose(overview)))
+    findings = hints.findings_with_cluster(with_local_missing_data(findings_of(overview)))
     if output == "json":
         echo_json({"healthy": healthy(findings), "findings": findings, "overview": overview})
     else:

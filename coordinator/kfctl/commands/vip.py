@@ -4,10 +4,10 @@ from pathlib import Path
 
 import click
 lazy from kubefort import findings
-lazy from kubefort.diagnosis.cluster import healthy
 lazy from kubefort.diagnosis.vip import holder_fault, members
 lazy from kubefort.model.operations.operation import VipMoveArguments
 lazy from kubefort.model.reports.fleet import CONTROL_PLANES, HostQuery
+lazy from kubefort.model.reports.health import healthy
 lazy from kubefort.model.reports.overview import Overview
 
 from kfctl.cli.options import Output, operation_options, output_option, run
@@ -39,7 +39,7 @@ def status(context: click.Context, output: Output) -> None:
     is 1 if no host or more than one host holds an address.
 
     With BGP, the output shows the hosts that announce each address, and the BGP sessions. Of more than 20 hosts,
-    it lists only some, including the first with each problem. The exit code is 1 if no host announces an address.
+    it lists only some, but the problems of all sessions. The exit code is 1 if no host announces an address.
 
     \b
     Examples:

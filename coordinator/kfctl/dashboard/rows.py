@@ -3,10 +3,8 @@
 from collections.abc import Iterable, Sequence
 
 from kubefort.diagnosis import vip
-from kubefort.diagnosis.cluster import FLEET_CA_WARNING_S
-from kubefort.diagnosis.hosts import EXPIRES_SOON_S
 from kubefort.model.hosts.status import BgpStatus, Event
-from kubefort.model.reports.health import Finding
+from kubefort.model.reports.health import EXPIRES_SOON_S, FLEET_CA_WARNING_S, Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import asdict
 
@@ -143,7 +141,7 @@ def addresses(overview: Overview) -> list[Data]:
 
     `uncertain` is true if a host that has not reported may hold the address.
     """
-    disconnected = {host.name for host in overview.hosts if not host.connected}
+    disconnected = {host.name for host in overview.known_hosts if not host.connected}
     rows = []
     if overview.cluster is not None and overview.cluster.vip is not None:
         members = vip.members(overview)

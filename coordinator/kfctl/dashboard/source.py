@@ -13,7 +13,7 @@ from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model.hosts.status import Event
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.etcd_status import EtcdStatus
-from kubefort.model.reports.fleet import HostQuery
+from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
 from kubefort.model.reports.overview import Overview
 from kubefort.system.retry import within
 
@@ -105,8 +105,8 @@ class DashboardSource:
     """The shared answers of the coordinator. All calls that it makes need only the role viewer, and are not audited.
 
     Attributes:
-        live: The overview, as the agents report it.
-        check: The overview with a health check, which takes longer and is fetched less often.
+        live: The overview, which includes the result of the coordinator's last health check.
+        check: The call that makes the coordinator run that check. It takes longer, and is made less often.
         event_stream: The state of the call that receives `events`.
         events: The newest events in order of arrival, each with a number that identifies it.
         failover: The last change of the leader within RECONNECT_S, or None.
@@ -149,12 +149,16 @@ class DashboardSource:
         self.check.refresh(lambda: self._fetch_check(client, overview), self._check_interval(overview))
         if is_first_check:  # later, the page shows the previous check instead of waiting
             await self.check.settled()
+            self.live.refresh(self._fetch_live, REFRESH_S)  # it is due if the check has finished
+            await self.live.settled()
 
     async def etcd(self) -> CachedAnswer[EtcdStatus]:
         return await self._ask(self._etcd, lambda client: client.etcd_status(), ETCD_S)
 
     async def hosts(self, query: HostQuery) -> CachedAnswer[Overview]:
-        return await self._ask(self._cached_query(query), lambda client: client.overview(query), REFRESH_S)
+        return await self._ask(
+            self._cached_query(query), lambda client: client.overview(query, with_last_check=True), REFRESH_S
+        )
 
     async def operation(self, listed: OperationState) -> CachedAnswer[OperationState]:
         """Return an operation of the overview with all its phases."""
@@ -198,7 +202,8 @@ class DashboardSource:
             if self._client is None:
                 self._client = await self._connection.enter_async_context(connect(self._config, wait_s=0.0))
                 self._connected_at = time.time()
-            overview = await _with_timeout(TIMEOUT_S, self._client, self._client.overview(HostQuery(limit=SAMPLE)))
+            call = self._client.overview(HostQuery(limit=SAMPLE), with_last_check=True)
+            overview = await _with_timeout(TIMEOUT_S, self._client, call)
         except KubefortError:
             await self._disconnect()  # the next call reads the credentials and the coordinators' addresses again
             raise
@@ -230,16 +235,15 @@ class DashboardSource:
         return CHECK_S
 
     @property
-    def current_check(self) -> Overview | None:
-        """The last health check, unless it failed since or is from before the page was last in the background."""
-        expired = self.check.age > CHECK_S + CHECK_TIMEOUT_S
-        return None if expired or self.check.error else self.check.value
+    def is_checked(self) -> bool:
+        """Whether the last health check has worked, and is not from before the page was last in the background."""
+        return self.check.age <= CHECK_S + CHECK_TIMEOUT_S and self.check.error is None
 
     async def _fetch_check(self, client: Client, overview: Overview) -> Overview:
         self._states_at_last_check = overview.summary.states
-        return await _with_timeout(
-            CHECK_TIMEOUT_S, client, client.checked_overview(HostQuery(states=("NotReady", "Unknown"), limit=SAMPLE))
-        )
+        checked = await _with_timeout(CHECK_TIMEOUT_S, client, client.checked_overview(NO_HOSTS))
+        self.live.ended = 0.0  # the next request of a page fetches the result
+        return checked
 
     async def _follow_events(self, client: Client) -> None:
         """Receive events until no tab has asked for IDLE_S. A new stream repeats the stored events."""

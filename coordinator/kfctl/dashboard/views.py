@@ -8,8 +8,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 from kubefort import findings
-from kubefort.diagnosis import host_rows
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput, KubefortError, Refused, Unavailable
 from kubefort.model.hosts.status import Event
 from kubefort.model.operations.operation import OperationState
@@ -20,6 +18,7 @@ from kubefort.model.reports.overview import HostOverview, Overview
 from msgspec.structs import replace
 
 from kfctl.api.client import UntrustedServer
+from kfctl.api.version_skew import findings_of
 from kfctl.cli import hints
 from kfctl.dashboard import paging, rows, timeline
 from kfctl.dashboard.events import matching_events, suggested_hosts
@@ -41,14 +40,13 @@ class Picture:
     """What is known now.
 
     Attributes:
-        overview: The last overview with the last health check. It lists only some hosts of a large fleet.
-        flagged: The hosts whose agents report Ready, but for which the health check found an error.
+        overview: The last overview. It lists only some hosts of a large fleet, the least healthy first.
+        findings: The coordinator's findings and advice, errors first.
         now: The Unix time on the coordinator's clock when the overview was made.
     """
 
     source: DashboardSource
     overview: Overview
-    flagged: dict[str, HostOverview]
     findings: Sequence[Finding]
     now: float
 
@@ -63,7 +61,7 @@ async def state(source: DashboardSource, params: Params) -> Data:
     view = await _VIEWS[name](picture, params) if name in _VIEWS else {}
     overview = picture.overview
     cluster = overview.cluster
-    host_counts = _count_hosts_by_state(picture)
+    host_counts = overview.summary.states
     return {
         "connection": _connection(source),
         "cluster": {
@@ -74,52 +72,17 @@ async def state(source: DashboardSource, params: Params) -> Data:
             "time": picture.now + source.live.age,
         },
         "verdict": _verdict(picture),
-        "states": [(state, host_counts[state]) for state in fleet.STATES if host_counts[state] > 0],
+        "states": [(state, host_counts[state]) for state in fleet.STATES if state in host_counts],
         "running": [timeline.summary(operation, picture.now) for operation in overview.running[:BRIEF]],
         "viewName": name,
         "view": view,
     }
 
 
-def _count_hosts_by_state(picture: Picture) -> Counter[str]:
-    """Count the hosts as their agents report them, but each flagged host under the state that the check gave it."""
-    checked = picture.source.current_check
-    if picture.flagged and checked and checked.summary.matched > len(checked.hosts):
-        return Counter(checked.summary.states)  # more hosts are flagged than were fetched
-    counts: Counter[str] = Counter(picture.overview.summary.states)
-    for host in picture.flagged.values():
-        counts["Ready"] -= 1
-        counts[host.state] += 1
-    return counts
-
-
-def _picture(source: DashboardSource, live: Overview) -> Picture:
-    """Combine the live overview with the last health check, which is older but finds more problems."""
-    checked_overview = source.current_check
-    health = checked_overview.health if checked_overview else None
-    hosts = {host.name: host for host in live.known_hosts}
-    if checked_overview:
-        # The live overview of a large fleet lists the hosts whose agents report a problem, so it can lack a host in
-        # which only the check has found one. Add such a host as Ready, as its agent reports; it is flagged below.
-        # A host whose agent reported a problem during the check is either in the live overview, or has recovered.
-        for host in checked_overview.hosts:
-            agent_reports_ready = host_rows.host_state(host, live.time) == "Ready"
-            if agent_reports_ready:
-                hosts.setdefault(host.name, replace(host, state="Ready"))
-
-    reported_rows = [host_rows.row_of(host, live.time) for host in hosts.values()]
-    # The hosts whose agents report them as Ready, but in which the check has found a problem.
-    flagged = {}
-    for checked_row in host_rows.with_problems(reported_rows, health):
-        host = hosts[checked_row.name]
-        if host.state == "Ready" and checked_row.state != "Ready":
-            flagged[host.name] = replace(host, state=checked_row.state)
-    hosts.update(flagged)
-
-    overview = replace(live, hosts=tuple(hosts.values()), other_hosts=(), health=health)
-    diagnosis = hints.findings_with_cluster(diagnose(overview, advice=True))
+def _picture(source: DashboardSource, overview: Overview) -> Picture:
+    diagnosis = hints.findings_with_cluster((*findings_of(overview), *overview.advice))
     errors_first = sorted(diagnosis, key=lambda finding: finding.severity != "error")
-    return Picture(source, overview, flagged, findings=errors_first, now=live.time)
+    return Picture(source, overview, findings=errors_first, now=overview.time)
 
 
 def _connection(source: DashboardSource) -> Data:
@@ -156,7 +119,7 @@ def _verdict(picture: Picture) -> Data:
     result is awaited.
     """
     check = picture.source.check
-    has_check_result = picture.overview.health is not None
+    has_check_result = picture.source.is_checked and picture.overview.health is not None
     errors = sum(finding.severity == "error" for finding in picture.findings)
     if picture.overview.cluster is None:
         kind = "empty"
@@ -224,14 +187,14 @@ async def _overview(picture: Picture, params: Params) -> Data:
         "etcd": await _etcd_members(picture),
         "findings": rows.findings(picture.findings[: BRIEF + 1]),
         "findingsTotal": len(picture.findings),
-        "hosts": [rows.host(host) for host in host_rows.queried(overview, HostQuery(limit=BRIEF_HOSTS)).hosts],
+        "hosts": [rows.host(host) for host in overview.hosts[:BRIEF_HOSTS]],
         "hostsTotal": summary.hosts,
         "kubernetesVersions": Counter(summary.kubernetes_versions).most_common(BRIEF_HOSTS),
         "agentVersions": Counter(summary.agent_versions).most_common(BRIEF_HOSTS),
         "components": [{"name": name, "modes": modes} for name, modes in sorted(summary.run_modes.items())],
         "operations": [timeline.summary(operation, picture.now) for operation in _newest_operations(picture)[:BRIEF]],
         "addresses": rows.addresses(overview)[:BRIEF],
-        "certificates": rows.certificates(overview.hosts, overview)[:BRIEF],
+        "certificates": rows.certificates(overview.known_hosts, overview)[:BRIEF],
         "events": _events(picture, _newest_events(picture)[:BRIEF_HOSTS]),
         **rows.snapshots(overview, BRIEF),
     }
@@ -247,7 +210,7 @@ class _HostSelection(NamedTuple):
     Attributes:
         hosts: The hosts of the requested page, or None until they arrive.
         matched: The number of matching hosts on all pages.
-        loading_state: The state of the call to the coordinator. Empty if no call was needed.
+        loading_state: The state of the call to the coordinator.
     """
 
     hosts: Sequence[HostOverview] | None
@@ -256,36 +219,11 @@ class _HostSelection(NamedTuple):
 
 
 async def _select_hosts(picture: Picture, query: HostQuery) -> _HostSelection:
-    """Answer a query from the overview if that lists the whole fleet, and otherwise ask the coordinator."""
-    overview = picture.overview
-    live = picture.source.live.value
-    if live is not None and len(live.hosts) >= overview.summary.hosts:
-        selected = host_rows.queried(overview, query)
-        return _HostSelection(selected.hosts, selected.summary.matched, loading_state={})
+    """Return the hosts that the coordinator selects for a query."""
     answer = await picture.source.hosts(query)
     if answer.value is None:
         return _HostSelection(hosts=None, matched=0, loading_state=_loading_state(answer))
-    hosts = _with_flagged_hosts(picture, query, answer.value.hosts)
-    matched = max(answer.value.summary.matched, len(hosts))
-    return _HostSelection(hosts, matched, _loading_state(answer))
-
-
-def _with_flagged_hosts(picture: Picture, query: HostQuery, reported: Sequence[HostOverview]) -> list[HostOverview]:
-    """Move the flagged hosts that match `query` to the top of the first page.
-
-    The coordinator selects and sorts the `reported` page by what agents report, so it takes flagged hosts for Ready.
-    """
-    only_flagged = replace(picture.overview, hosts=tuple(picture.flagged.values()))
-    matching_flagged = host_rows.queried(only_flagged, replace(query, offset=0)).hosts
-    if query.states:
-        # The coordinator has selected by the wrong state, so no flagged host stays where it has put it.
-        names_to_remove = set(picture.flagged)
-    else:
-        names_to_remove = {host.name for host in matching_flagged}
-    hosts = [host for host in reported if host.name not in names_to_remove]
-    if query.offset == 0:
-        return [*matching_flagged, *hosts]
-    return hosts
+    return _HostSelection(answer.value.hosts, answer.value.summary.matched, _loading_state(answer))
 
 
 async def _hosts(picture: Picture, params: Params) -> Data:
@@ -369,10 +307,12 @@ async def _etcd(picture: Picture, params: Params) -> Data:
 async def _certificates(picture: Picture, params: Params) -> Data:
     overview = picture.overview
     matching = [
-        row for row in rows.certificates(overview.hosts, overview) if paging.matches(params, row["name"], row["host"])
+        row
+        for row in rows.certificates(overview.known_hosts, overview)
+        if paging.matches(params, row["name"], row["host"])
     ]
     shown, page = paging.cut(matching, paging.number(params))
-    counts = {"hostsListed": len(overview.hosts), "hostsTotal": overview.summary.hosts}
+    counts = {"hostsListed": len(overview.known_hosts), "hostsTotal": overview.summary.hosts}
     return {"certificates": shown, "page": page, **counts}
 
 

@@ -3,12 +3,10 @@
 from collections.abc import Sequence
 
 from kubefort import findings
-from kubefort.diagnosis.backups import newest_snapshot
-from kubefort.diagnosis.cluster import diagnose, healthy
 from kubefort.diagnosis.vip import holder_fault, holders, members
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.fleet import STATES
-from kubefort.model.reports.health import ClusterHealth, Finding
+from kubefort.model.reports.health import ClusterHealth, Finding, healthy
 from kubefort.model.reports.overview import FleetSummary, HostOverview, Overview
 from kubefort.model.settings.cluster import VirtualIP
 from kubefort.model.text import printable, printable_lines
@@ -20,8 +18,8 @@ MAX_OPERATIONS = 5
 _MAX_FINDING_LENGTH = 5000
 
 
-def page(overview: Overview, diagnosis: Sequence[Finding] | None = None) -> str:
-    """Return the text that `kfctl status` prints. `diagnosis` has the overview's findings, if the caller has them."""
+def page(overview: Overview, diagnosis: Sequence[Finding]) -> str:
+    """Return the text that `kfctl status` prints. `diagnosis` has the coordinator's findings and kfctl's own."""
     sections = [_cluster(overview)]
     if overview.hosts:
         sections.append(hosts(overview))
@@ -34,8 +32,6 @@ def page(overview: Overview, diagnosis: Sequence[Finding] | None = None) -> str:
         rows = [(addon.name, addon.source, addon.pending or "none") for addon in overview.addons]
         sections.append(columns([("ADD-ON", "SOURCE", "PENDING CHANGES"), *rows]))
     sections += _operation_sections(overview)
-    if diagnosis is None:
-        diagnosis = diagnose(overview)
     sections.append(_findings_section(diagnosis))
     return printable_lines("\n\n".join(sections))
 
@@ -81,7 +77,7 @@ def _cluster(overview: Overview) -> str:
     cluster = overview.cluster
     if cluster is None:
         return f"No cluster yet. Coordinator: Kubefort {overview.version}"
-    snapshot = newest_snapshot(overview)
+    snapshot = overview.newest_snapshot
     snapshot_text = f"{duration(overview.time - snapshot.created)} ago, verified" if snapshot else "none yet"
     coordinator = f"Kubefort {overview.version}"
     if overview.store == "etcd":  # there are several coordinators

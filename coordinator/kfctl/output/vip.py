@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator
 
 from kubefort import findings
-from kubefort.diagnosis import bgp
 from kubefort.diagnosis.vip import VipCandidate, conflicting_routers, holder_fault, holders, members, why_not_announced
 from kubefort.model.hosts.status import BgpSession, BgpStatus, host_route
 from kubefort.model.network.vip import VipStatus
 from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddressOverview
+from kubefort.model.text import join_nonempty
 
 from kfctl.output.formatting import columns, duration
 
@@ -125,7 +125,6 @@ def _bgp_speakers(overview: Overview) -> list[tuple[HostOverview, BgpStatus]]:
 def _sessions(overview: Overview) -> str | None:
     """Return the table of BGP sessions and their problems, or None if no host has a peer."""
     rows: list[tuple[str, ...]] = []
-    warnings: list[str] = []
     for host, status in _bgp_speakers(overview):
         if not host.connected or status.unknown:
             rows.append(_row_without_sessions(host.name, "unknown"))
@@ -134,17 +133,16 @@ def _sessions(overview: Overview) -> str | None:
         else:
             for session in status.sessions:
                 rows.append(_session_row(host.name, session, overview.time))
-                if session.is_faulty:
-                    fault = bgp.of_session(session, host.name)
-                    warnings.append(f"{host.name}: {fault.message}; {fault.detail}")
     if not rows:
         return None
     parts = [columns([("HOST", "BGP PEER", "PEER AS", "LOCAL AS", "STATE", "FOR", "BFD", "ANNOUNCED"), *rows])]
     unlisted_hosts = overview.summary.hosts - len(overview.known_hosts)
     if unlisted_hosts > 0:
-        parts.append(
-            f"{unlisted_hosts} more hosts are not listed. `kfctl status` reports the problems of all sessions."
-        )
+        parts.append(f"{unlisted_hosts} more hosts are not listed.")
+    warnings = []
+    for finding in overview.findings or ():
+        if finding.reason in (findings.BGP_SESSION_DOWN.id, findings.BFD_SESSION_DOWN.id):
+            warnings.append(join_nonempty(": ", finding.host, f"{finding.message}; {finding.detail}"))
     if warnings:
         parts.append(_warnings_section(warnings))
     return "\n\n".join(parts)

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from kubefort import findings
+from kubefort.diagnosis.groups import EXAMPLES
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.model.hosts.status import Facts
 from kubefort.model.reports import fixes
@@ -61,7 +62,8 @@ def _fix(host: HostOverview, overview: Overview) -> Fix:
     """Return the command that moves a host. It is complete only if the coordinator can be expected to accept it."""
     if _new_address(host, overview) is None:
         return fixes.by_hand("", "kfctl", *_SET, f"{host.name}=ADDRESS")
-    if _has_undescribed_lost_hosts(overview):
+    lost_hosts = [known for known in overview.known_hosts if _facts_if_lost(known)]
+    if len(lost_hosts) > EXAMPLES:  # they are reported together, and the overview may lack some
         return fixes.kfctl(*_SET, "--all")
 
     # These are safe in a command: the coordinator has checked that a host's addresses are IP addresses.
@@ -74,13 +76,6 @@ def _fix(host: HostOverview, overview: Overview) -> Fix:
     if any(assignment.endswith("=ADDRESS") for assignment in assignments):
         return fixes.by_hand("", "kfctl", *_SET, *assignments)
     return fixes.kfctl(*_SET, *assignments)
-
-
-def _has_undescribed_lost_hosts(overview: Overview) -> bool:
-    """Return whether more hosts have lost their address than the overview describes; see `groups`."""
-    lost_groups = [group for group in overview.groups if group.reason == findings.ADDRESS_LOST.id]
-    described = {host.name for host in overview.known_hosts}
-    return any(not described.issuperset(group.hosts) for group in lost_groups)
 
 
 def _linked_hosts(first: HostOverview, overview: Overview) -> list[HostOverview]:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from kubefort import findings
 from kubefort.model.reports import fixes
 from kubefort.model.reports.health import Finding
-from kubefort.model.reports.overview import Overview, SnapshotOverview
+from kubefort.model.reports.overview import Overview
 from kubefort.model.text import duration
 
 FIRST_SNAPSHOT_S = 1200.0
@@ -19,11 +19,6 @@ def problems(overview: Overview) -> Iterator[Finding]:
     """Yield the findings about etcd snapshots, and then those about the coordinator's backup."""
     yield from _check_snapshots(overview)
     yield from _check_backup(overview)
-
-
-def newest_snapshot(overview: Overview) -> SnapshotOverview | None:
-    """Return the verified etcd snapshot with the newest data, or None."""
-    return overview.newest_snapshot
 
 
 def _should_have_snapshot(overview: Overview) -> bool:
@@ -40,7 +35,7 @@ def _should_have_snapshot(overview: Overview) -> bool:
 def _check_snapshots(overview: Overview) -> Iterator[Finding]:
     if overview.cluster is None or any(operation.kind == "etcd-snapshot" for operation in overview.running):
         return
-    newest = newest_snapshot(overview)
+    newest = overview.newest_snapshot
     if newest is None:
         if _should_have_snapshot(overview):
             detail = "the cluster cannot be restored if a majority of the control-plane hosts is lost"

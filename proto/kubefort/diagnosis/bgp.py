@@ -94,10 +94,10 @@ def examine(host: str, status: NodeStatus) -> Iterator[Finding]:
     are_all_down = all(session.state == "down" for session in bird.sessions)
     for session in bird.sessions:
         if session.is_faulty:
-            yield of_session(session, host, are_all_down=are_all_down)
+            yield _of_session(session, host, are_all_down=are_all_down)
 
 
-def of_session(session: BgpSession, host: str, *, are_all_down: bool = False) -> Finding:
+def _of_session(session: BgpSession, host: str, *, are_all_down: bool = False) -> Finding:
     """Return the finding for a session that is down, or whose BFD is down.
 
     A session that is down is an error if all sessions of the host are, and otherwise a warning.

@@ -1,33 +1,75 @@
-"""Judge the cluster from the coordinator's overview. `diagnose` lists all checks, in the order of their findings."""
+"""Judge the cluster from the coordinator's overview. `_problems` lists all checks, in the order of their findings."""
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from kubefort import findings
-from kubefort.diagnosis import backups, groups, operations, power, quorum, releases, vip
+from kubefort.diagnosis import backups, groups, hosts, operations, power, quorum, releases, virtual_ip
 from kubefort.diagnosis.causes import DOWN, without_symptoms
+from kubefort.diagnosis.host_rows import Row
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
-from kubefort.model.reports.health import Finding
-from kubefort.model.reports.overview import Overview
+from kubefort.model.reports.health import FLEET_CA_WARNING_S, Finding
+from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import duration
 
-FLEET_CA_WARNING_S = 365 * 86400.0
-"""The fleet CA is reported this long before it expires."""
+MAX_CURRENT_HOSTS = 500
+"""The most workers whose findings one answer brings up to date. The others keep those of their rows."""
 
+_EXPECTED_DURING_OPERATIONS = (
+    findings.CERTIFICATE_EXPIRING.id,
+    findings.SERVED_CERTIFICATE_EXPIRING.id,
+    findings.CA_ROTATION_UNFINISHED.id,
+)
+"""A running operation may be replacing the certificates."""
 _DOWN_OR_DISCONNECTED = (*DOWN, findings.AGENT_DISCONNECTED.id)
 _OPERATIONS_THAT_RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
 """While one of these runs, a single coordinator with a local store is expected."""
 
 
-def diagnose(overview: Overview, *, advice: bool = False) -> tuple[Finding, ...]:
-    """Return all findings: hosts that are down first, and causes before the operations that they stop.
+def diagnose(overview: Overview, rows: Sequence[Row], describe: Callable[[str], HostOverview]) -> Overview:
+    """Return the overview with its findings and advice. They do not depend on the hosts that it lists.
 
-    `advice` adds the lasting risks of a cluster that works.
+    `rows` are those of all hosts, and `describe` returns the host with a given name.
     """
+    evidence = replace(overview, hosts=_hosts_in_evidence(rows, describe), other_hosts=())
+    current = {host.name: host for host in evidence.hosts}
+    host_findings: list[Finding] = []
+    for row in rows:
+        host_findings += hosts.examine(current[row.name], evidence) if row.name in current else row.findings
+    if overview.running:
+        host_findings = [finding for finding in host_findings if finding.reason not in _EXPECTED_DURING_OPERATIONS]
+    reboots = [finding for finding in host_findings if finding.reason == findings.REBOOT_REQUIRED.id]
+    host_findings = [finding for finding in host_findings if finding.reason != findings.REBOOT_REQUIRED.id]
+    about_hosts = groups.merged(host_findings, control_planes={row.name for row in rows if row.is_control_plane})
+
+    problems = without_symptoms(_problems(evidence, about_hosts, reboots))
+    return replace(
+        overview,
+        findings=tuple(power.without_unsafe_power_on(finding, evidence) for finding in problems),
+        advice=(*_check_single_endpoint(evidence), *_check_single_coordinator(evidence), *releases.problems(evidence)),
+        groups=tuple(replace(finding, message="", detail="", fixes=(), variant="") for finding in about_hosts),
+    )
+
+
+def _hosts_in_evidence(rows: Sequence[Row], describe: Callable[[str], HostOverview]) -> tuple[HostOverview, ...]:
+    """Describe the control-plane hosts, the hosts that findings quote, and the owners of the addresses of either."""
+    quoted = set(groups.quoted_hosts(finding for row in rows for finding in row.findings)[:MAX_CURRENT_HOSTS])
+    described = {row.name: describe(row.name) for row in rows if row.is_control_plane or row.name in quoted}
+    addresses: set[str] = set()
+    for host in described.values():
+        if host.status is not None:
+            addresses.update(host.status.facts.addresses)
+    owners = [row.name for row in rows if row.address in addresses and row.name not in described]
+    return (*described.values(), *map(describe, owners[:MAX_CURRENT_HOSTS]))
+
+
+def _problems(overview: Overview, about_hosts: list[Finding], reboots: Sequence[Finding]) -> list[Finding]:
+    """Return all findings: hosts that are down first, and causes before the operations that they stop."""
     from_health_check = overview.health.problems if overview.health else ()
-    about_hosts = list(groups.problems(overview))
     if any(finding.reason == findings.KEY_ROTATION_UNFINISHED.id for finding in from_health_check):
         # Both findings report the same rotation. Keep the health check's, because only it knows which CAs to rotate.
         about_hosts = [finding for finding in about_hosts if finding.reason != findings.CA_ROTATION_UNFINISHED.id]
@@ -47,22 +89,13 @@ def diagnose(overview: Overview, *, advice: bool = False) -> tuple[Finding, ...]
     problems += operations.problems(overview)
     problems += overview.service_problems
     problems += _check_pending_csrs(overview)
-    problems += vip.problems(overview)
+    problems += virtual_ip.problems(overview)
     problems += backups.problems(overview)
     problems += operations.unfinished(overview)
-    problems += operations.reboots(overview)
+    problems += operations.reboots(overview, reboots)
     problems += _check_fleet_ca(overview)
     problems += _check_control_plane_count(overview)
-    if advice:
-        problems += _check_single_endpoint(overview)
-        problems += _check_single_coordinator(overview)
-        problems += releases.problems(overview)
-    return tuple(power.without_unsafe_power_on(finding, overview) for finding in without_symptoms(problems))
-
-
-def healthy(problems: Iterable[Finding]) -> bool:
-    """Return whether none of the findings is an error."""
-    return not any(finding.severity == "error" for finding in problems)
+    return problems
 
 
 def _check_restore_confirmed(overview: Overview) -> Iterator[Finding]:
@@ -89,7 +122,7 @@ def _check_etcd_data(overview: Overview) -> Iterator[Finding]:
     if overview.newer_snapshot and overview.newer_snapshot not in local_snapshots:
         advice = "to return to the newer snapshot, import it from S3 or a control-plane host, and run doctor again"
         todo.append(fixes.by_hand(advice, "kfctl", "etcd", "snapshot", "add", "--from-s3", overview.newer_snapshot))
-    elif newest := backups.newest_snapshot(overview):
+    elif newest := overview.newest_snapshot:
         age = f"{duration(overview.time - newest.created)} old"
         todo.append(
             fixes.kfctl("restore", "--snapshot", newest.name, "--discard-current-data", when=age, destructive=True)

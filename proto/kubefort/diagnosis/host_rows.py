@@ -7,17 +7,15 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from kubefort import findings
-from kubefort.diagnosis import groups, hosts
+from kubefort.diagnosis import hosts
 from kubefort.model import document
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports import selector
-from kubefort.model.reports.fleet import ALL_HOSTS, STATES, HostQuery
+from kubefort.model.reports.fleet import STATES, HostQuery
 from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
 
-EXAMPLE_BYTES = 2 << 20
-"""The size after which no more workers are added to an overview as examples for its findings."""
 _STATE_RANKS = {state: rank for rank, state in enumerate(STATES)}
 _STATES_THAT_A_CHECK_OVERRIDES = ("Ready", "Unknown")
 
@@ -38,11 +36,12 @@ class Row(NamedTuple):
 
     Attributes:
         expiry: Its first certificate to expire, or None if it has reported none.
-        findings: They are only for grouping: their details and fixes take no account of the rest of the cluster.
+        findings: Their durations are those of the row's time, and their fixes ignore the rest of the cluster.
         checks: See NodeStatus. None for a disconnected host.
     """
 
     name: str
+    address: str
     state: HostState
     traits: Traits
     labels: dict[str, str]
@@ -74,11 +73,12 @@ def host_state(host: HostOverview, now: float) -> HostState:
     return "Ready" if host.status.healthy else "Unknown"
 
 
-def row_of(host: HostOverview, now: float, version: str = "") -> Row:
-    """Reduce a host to its row. `version` is the coordinator's. Without it, the agent's version is not compared."""
+def row_of(host: HostOverview, now: float, version: str) -> Row:
+    """Reduce a host to its row. `version` is the coordinator's."""
     status = host.status
     return Row(
         name=host.name,
+        address=host.address,
         state=host_state(host, now),
         traits=_traits(host),
         labels=host.labels,
@@ -126,7 +126,7 @@ def _states_from_check(health: ClusterHealth | None) -> dict[str, HostState]:
     return states
 
 
-def with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence[Row]:
+def _with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence[Row]:
     """Return the rows with another state for each Ready or Unknown host that failed the health check or missed it."""
     states = _states_from_check(health)
     if not states:
@@ -136,16 +136,6 @@ def with_problems(rows: Sequence[Row], health: ClusterHealth | None) -> Sequence
         is_overridden = row.name in states and row.state in _STATES_THAT_A_CHECK_OVERRIDES
         result.append(row._replace(state=states[row.name]) if is_overridden else row)
     return result
-
-
-def with_states(overview: Overview) -> Overview:
-    """Apply `with_problems` to hosts that were fetched after the health check, in further requests."""
-    states = _states_from_check(overview.health)
-    result = []
-    for host in overview.hosts:
-        is_overridden = host.name in states and host.state in _STATES_THAT_A_CHECK_OVERRIDES
-        result.append(replace(host, state=states[host.name]) if is_overridden else host)
-    return replace(overview, hosts=tuple(result))
 
 
 def matching(rows: Iterable[Row], query: HostQuery) -> list[Row]:
@@ -217,43 +207,22 @@ def with_hosts(
     describe: Callable[[str], HostOverview],
     page_bytes: int | None = None,
 ) -> tuple[Overview, list[str]]:
-    """Add the selected hosts, the summary and the groups to an overview. Raises InvalidInput for a bad selector.
+    """Add the selected hosts, the control plane and the summary to an overview. Raises InvalidInput for a bad selector.
 
     `describe` returns the host with a given name. Also return the names of the selected hosts that were left out
     because the others had reached `page_bytes`.
     """
-    rows = with_problems(rows, overview.health)
+    rows = _with_problems(rows, overview.health)
     matched = matching(rows, query)
     page = matched[query.offset :][: query.limit]
     selected = _describe_rows(page, describe, max_bytes=page_bytes, brief=query.brief)
-    host_findings = [finding for row in rows for finding in row.findings]
-    host_groups = groups.group(host_findings)
-
-    # Whatever the query selects, the diagnosis needs all control-plane hosts, and the workers that findings quote.
     selected_names = {host.name for host in selected}
-    unselected = [row for row in rows if row.name not in selected_names]
-    control_planes = [row for row in unselected if row.is_control_plane]
-    quoted_workers = _quoted_workers(unselected, host_groups, host_findings)
-    other_hosts = _describe_rows(control_planes, describe)
-    other_hosts += _describe_rows(quoted_workers, describe, max_bytes=EXAMPLE_BYTES)
-
+    control_planes = [row for row in rows if row.is_control_plane and row.name not in selected_names]
     summary = _summarize(rows, query, len(matched))
-    overview = replace(overview, hosts=selected, summary=summary, groups=host_groups, other_hosts=other_hosts)
+    overview = replace(overview, hosts=selected, summary=summary, other_hosts=_describe_rows(control_planes, describe))
     # `selected` is the start of `page`, up to the host that reached `page_bytes`.
     left_out = [row.name for row in page[len(selected) :]]
     return overview, left_out
-
-
-def _quoted_workers(rows: Sequence[Row], host_groups: Sequence[Finding], host_findings: Sequence[Finding]) -> list[Row]:
-    """Return the workers that findings quote: the first hosts of each group, and then one host of each variant."""
-    examples: set[str] = set()
-    for group in host_groups:
-        examples.update(group.hosts[: groups.EXAMPLES])
-    variants = groups.one_host_of_each_variant(host_findings) - examples
-    workers = [row for row in rows if not row.is_control_plane]
-    example_rows = [row for row in workers if row.name in examples]
-    variant_rows = [row for row in workers if row.name in variants]
-    return example_rows + variant_rows
 
 
 def _describe_rows(
@@ -271,11 +240,3 @@ def _describe_rows(
             if size >= max_bytes:
                 break
     return tuple(described)
-
-
-def queried(overview: Overview, query: HostQuery = ALL_HOSTS) -> Overview:
-    """Apply a query to an overview that lists every host."""
-    hosts_by_name = {host.name: host for host in overview.hosts}
-    rows = [row_of(host, overview.time, overview.version) for host in overview.hosts]
-    result, _ = with_hosts(overview, rows, query, hosts_by_name.__getitem__)
-    return result

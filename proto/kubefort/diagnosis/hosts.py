@@ -9,22 +9,17 @@ from msgspec.structs import replace
 from kubefort import findings
 from kubefort.diagnosis import addresses, bgp, power
 from kubefort.diagnosis.causes import DOWN
+from kubefort.diagnosis.on_host import missing_data, unhealthy
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.hosts import reasons
-from kubefort.model.hosts.disks import MissingData
-from kubefort.model.hosts.status import Check, Condition, NodeStatus
+from kubefort.model.hosts.status import Check, NodeStatus
 from kubefort.model.reports import fixes
-from kubefort.model.reports.crash_signatures import explain
 from kubefort.model.reports.fixes import Fix, Fixes
-from kubefort.model.reports.health import Finding
+from kubefort.model.reports.health import EXPIRES_SOON_S, MAX_CLOCK_SKEW_S, Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.host_files import unit_of
-from kubefort.model.text import duration
+from kubefort.model.text import duration, quoted
 
-EXPIRES_SOON_S = 30 * 86400.0
-"""A certificate is reported this long before it expires. The alert KubefortCertificateExpiring has the same limit."""
-MAX_CLOCK_SKEW_S = 30.0
-"""The maximum clock skew, which is also the limit for a host that joins."""
 DELIVERY_S = 60.0
 """How long a host may take to report that it has received a new spec."""
 _PENDING_CHANGES_SHOWN = 3
@@ -34,8 +29,8 @@ _END_OF_YEAR_9999 = 253402300799.0
 def examine(host: HostOverview, overview: Overview) -> Iterator[Finding]:
     """Yield the findings about a host.
 
-    Which findings it has must depend only on the host and on the overview's time and version, because the coordinator
-    groups hosts with no more than that. The rest of the overview can refine the details and the fixes.
+    Which findings it has must depend only on the host and on the overview's time and version, because they are cached
+    with no more than that. The rest of the overview can refine the details and the fixes.
     """
     if host.contested:
         detail = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
@@ -140,25 +135,6 @@ def _is_healthy_anywhere(overview: Overview, component: str) -> bool:
     return False
 
 
-def missing_data(host: str, missing: MissingData) -> Finding:
-    """Return the finding for a directory whose disk is missing."""
-    when_lost = "only if the data is lost"
-    if missing.blocker:
-        when_lost += f": {missing.blocker}"
-    return findings.DATA_MISSING.report(
-        missing.summary,
-        "the services that use the directory wait, and continue by themselves when the data is back",
-        fixes=(
-            fixes.shell("lsblk --fs; systemctl --failed", "find the disk", host),
-            fixes.run("mount", "--all", when="brings the disk back", host=host),
-            fixes.kfctl("accept-data", host, when=when_lost, destructive=True),
-        ),
-        hosts=(host,),
-        subject=missing.directory,
-        variant=missing.summary,
-    )
-
-
 def _from_preflight(check: Check, host: str) -> Finding:
     declared = findings.of(check)
     if check.hint or declared is findings.UNKNOWN_FINDING:
@@ -183,18 +159,11 @@ def _from_check(shown_as: findings.FindingType, check: Check, host: str, message
     )
 
 
-def clock_ahead(host: HostOverview) -> float:
-    """Return the host's clock minus the coordinator's in seconds, or 0 if that is unknown."""
-    if host.status is None or not host.status.facts.time:
-        return 0.0
-    return host.status.facts.time - host.last_seen
-
-
 def _check_clock(host: HostOverview, status: NodeStatus, overview: Overview) -> Iterator[Finding]:
     if not host.connected:
         return
     now = overview.time
-    ahead_s = clock_ahead(host)
+    ahead_s = host.clock_ahead_s
     if abs(ahead_s) > MAX_CLOCK_SKEW_S:
         direction = "ahead of" if ahead_s > 0 else "behind"
         advice = f"compare it with {overview.address or 'the coordinator'}, and correct the clock that is wrong"
@@ -251,53 +220,6 @@ def _with_unit_files(finding: Finding, status: NodeStatus) -> Finding:
     return finding
 
 
-def unhealthy(
-    host: str, condition: Condition, run_mode: str | None, now: float, *, connected: bool, has_quorum: bool = True
-) -> Finding:
-    """Return the finding for a component that is not ok: duration, cause, and the command that shows its logs.
-
-    If the agent is not `connected`, the command is one to run on the host itself.
-    """
-    component = condition.name
-    crash = explain(component, condition.log)
-    # The variant tells different causes apart when many hosts are reported in one finding.
-    variant = crash.summary if crash else " ".join((condition.message, *condition.log[-1:]))
-    if condition.unknown:
-        message = f"the health of {component} is unknown"
-        detail = f"the host is busy; {condition.message}"
-        return findings.HEALTH_UNKNOWN.report(message, detail, hosts=(host,), subject=component, variant=variant)
-
-    message = f"{component} is unhealthy"
-    if condition.since:
-        message += f" for {duration(now - condition.since)}"
-    detail = condition.message
-    todo: Fixes = (_show_logs(host, component, run_mode, connected=connected),)
-    if crash is not None:
-        detail = f"{crash.summary}; {detail}"
-        # Unusable data is repaired by rebuilding the etcd member from the others, which needs a quorum.
-        fixes_need_quorum = crash.unusable
-        if has_quorum or not fixes_need_quorum:
-            todo = fixes.ordered((*fixes.filled(crash.fixes, host=host), *todo))
-    if condition.log:
-        detail += f"; last log line: {condition.log[-1]}"
-    return findings.COMPONENT_UNHEALTHY.report(
-        message, detail, fixes=todo, hosts=(host,), subject=component, variant=variant
-    )
-
-
-def _show_logs(host: str, component: str, run_mode: str | None, *, connected: bool) -> Fix:
-    """Return the command that shows a component's log: through kfctl if it can, or else on the host itself."""
-    if connected and component != "docker":
-        return fixes.logs(component, host)
-    if run_mode == "static-pod":
-        # Not every host has crictl. The kubelet keeps a file for each run of a container.
-        runs = f"/var/log/pods/kube-system_{component}-*/{component}/*.log"
-        return fixes.shell(f"ls -t {runs} | head -n 1 | xargs -r tail -n 50", host=host)
-    if run_mode == "docker":
-        return fixes.shell(f"docker logs --tail 50 kubefort-{component}", host=host)
-    return fixes.journal(unit_name(component), host)
-
-
 def _check_certificates(host: str, status: NodeStatus, now: float) -> Iterator[Finding]:
     """Report certificates that expire soon, on disk or as a component serves them, and unfinished CA rotations."""
     soon = now + EXPIRES_SOON_S
@@ -343,12 +265,11 @@ def _divergence_fixes(host: HostOverview) -> tuple[Fix, ...]:
 def _check_convergence(host: HostOverview, status: NodeStatus, now: float) -> Iterator[Finding]:
     """Report why a host does not match its spec, or is kept from doing so."""
     hosts = (host.name,)
-    pending = "; ".join(change.message for change in status.pending[:_PENDING_CHANGES_SHOWN])
+    pending = _describe_pending(status)
     has_current_spec = status.observed_generation == host.generation
     if host.paused_until > now:
         message = f"the host is paused for another {duration(host.paused_until - now)}"
-        detail = f"pending changes: {pending}" if pending else ""
-        yield findings.HOST_PAUSED.report(message, detail, hosts=hosts)
+        yield findings.HOST_PAUSED.report(message, pending, hosts=hosts)
     elif host.diverged:
         detail = f"the host changed after the backup was made, and keeps its own {', '.join(host.diverged)}"
         yield findings.HOST_DIVERGED.report(detail=detail, fixes=_divergence_fixes(host), hosts=hosts, variant=detail)
@@ -363,6 +284,12 @@ def _check_convergence(host: HostOverview, status: NodeStatus, now: float) -> It
             detail = f"generation {status.observed_generation}, want {host.generation}"
         variant = status.pending[0].message if status.pending else ""
         yield findings.NOT_CONVERGED.report(detail=detail, hosts=hosts, variant=variant)
+
+
+def _describe_pending(status: NodeStatus) -> str:
+    """Return the first pending changes, or "". They are a quotation, because a diff can contain a secret."""
+    changes = "; ".join(change.message for change in status.pending[:_PENDING_CHANGES_SHOWN])
+    return quoted("pending changes", changes) if changes else ""
 
 
 def _is_applying_change(host: HostOverview, status: NodeStatus, now: float) -> bool:

@@ -1,6 +1,6 @@
 """Judge the operations: those that have stopped or keep waiting, and what they have left unfinished."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from kubefort import findings
 from kubefort.diagnosis import groups
@@ -11,7 +11,7 @@ from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
-from kubefort.model.text import duration
+from kubefort.model.text import QUOTATION, duration
 
 MAX_FAILED = 5
 """This many failed operations get a finding each. Older ones are only counted."""
@@ -40,6 +40,7 @@ def _failed(overview: Overview) -> Iterator[Finding]:
             _describe_error(operation),
             fixes=_fixes_for_stopped(operation, overview),
             subject=operation.kind,
+            operation=operation.id,
         )
 
 
@@ -50,6 +51,7 @@ def _paused(overview: Overview) -> Iterator[Finding]:
                 f"{operation.title} ({operation.id}) has been paused for {duration(overview.time - operation.ended)}",
                 _describe_error(operation) or "an operator paused it",
                 fixes=_fixes_for_stopped(operation, overview),
+                operation=operation.id if operation.error else "",
             )
 
 
@@ -70,8 +72,10 @@ def _fixes_for_stopped(stopped: OperationState, overview: Overview) -> Fixes:
     """
     abort = fixes.kfctl("operation", "abort", stopped.id, when="to leave things as they are")
     resume_fixes = _resume_fixes(stopped)
+    # Each line is redacted by itself, so a quotation must not span several.
+    hint = QUOTATION.sub(lambda quotation: " ".join(quotation[0].split()), stopped.hint)
     # Lines that name the operation say how to resume or abort it, and those are fixes of their own.
-    hint_lines = [line for line in stopped.hint.splitlines() if stopped.id not in line]
+    hint_lines = [line for line in hint.splitlines() if stopped.id not in line]
     hinted_fixes = fixes.hinted("\n".join(hint_lines))
 
     if stopped.destructive:
@@ -126,6 +130,7 @@ def _waiting(overview: Overview) -> Iterator[Finding]:
             f"{operation.title} ({operation.id}) has been waiting for {duration(waited_s)}",
             f"{phase.title}: waiting for {phase.waiting_for}",
             fixes=tuple(todo),
+            operation=operation.id,
         )
 
 
@@ -177,12 +182,12 @@ def unfinished(overview: Overview) -> Iterator[Finding]:
         )
 
 
-def reboots(overview: Overview) -> Iterator[Finding]:
+def reboots(overview: Overview, required: Sequence[Finding]) -> Iterator[Finding]:
     """Report a suspended reboot schedule. Without a schedule, report the hosts that require a reboot."""
     if overview.cluster is not None and overview.cluster.reboot_schedule.windows:
         yield from _suspended_schedule(overview)
-    elif not overview.running:
-        yield from _required_reboots(overview)
+    elif required and not overview.running:
+        yield _required_reboots(required)
 
 
 def _suspended_schedule(overview: Overview) -> Iterator[Finding]:
@@ -193,18 +198,13 @@ def _suspended_schedule(overview: Overview) -> Iterator[Finding]:
     if stopped.error:
         detail += f": {stopped.error}"
     resume = _resume_fixes(stopped) if _is_open(stopped) else ()
-    yield findings.REBOOT_STOPPED.report(detail=detail, fixes=(*resume, *findings.REBOOT_REQUIRED.fixes))
+    yield findings.REBOOT_STOPPED.report(
+        detail=detail, fixes=(*resume, *findings.REBOOT_REQUIRED.fixes), operation=stopped.id if stopped.error else ""
+    )
 
 
-def _required_reboots(overview: Overview) -> Iterator[Finding]:
+def _required_reboots(required: Sequence[Finding]) -> Finding:
     """Report all hosts that require a reboot in one finding, with the causes on the first few."""
-    statuses = {host.name: host.status for host in overview.known_hosts if host.status}
-    for group in groups.of_overview(overview):
-        if group.reason != findings.REBOOT_REQUIRED.id:
-            continue
-        causes = []
-        for name in group.hosts[: groups.EXAMPLES]:
-            if name in statuses:
-                causes.append(f"{name}: {', '.join(statuses[name].reboot_required or ())}")
-        message = f"{len(group.hosts)} host(s) require a reboot"
-        yield findings.REBOOT_REQUIRED.report(message, "; ".join(causes), hosts=group.hosts)
+    causes = "; ".join(f"{finding.host}: {finding.detail}" for finding in required[: groups.EXAMPLES])
+    hosts = tuple(finding.host for finding in required)
+    return findings.REBOOT_REQUIRED.report(f"{len(hosts)} host(s) require a reboot", causes, hosts=hosts)

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from kubefort import findings
-from kubefort.diagnosis.backups import newest_snapshot
 from kubefort.model.hosts.status import Condition
 from kubefort.model.operations.etcd_operation import JOIN_PHASE
 from kubefort.model.reports import fixes
@@ -205,7 +204,7 @@ def _restore_fixes(members: _VotingMembers, overview: Overview) -> Iterator[Fix]
     if must_choose or len(survivors) != 1:
         for name in survivors + members.stopped:
             yield _restore_command(lost_hosts, "--from-host", name, effect="keeps that host's data")
-    snapshot = newest_snapshot(overview)
+    snapshot = overview.newest_snapshot
     if not survivors and snapshot is not None:
         yield _restore_command(lost_hosts, "--snapshot", snapshot.name, effect="loses every later change")
 

@@ -17,11 +17,6 @@ def problems(overview: Overview) -> Iterator[Finding]:
             yield findings.KUBERNETES_OUTDATED.report(message, subject=version)
     if message := outdated.warning("etcd", overview.etcd_version):
         yield findings.ETCD_OUTDATED.report(message, subject=overview.etcd_version)
-    yield from of_runtimes(overview)
-
-
-def of_runtimes(overview: Overview) -> Iterator[Finding]:
-    """Yield one warning for each outdated version of containerd or runc that a host uses."""
     for version, host_count in sorted(overview.summary.containerd_versions.items()):
         if message := outdated.warning("containerd", version):
             detail = f"it runs on {host_count} host(s); {outdated.BACKPORTS}"

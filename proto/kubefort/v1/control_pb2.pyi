@@ -430,6 +430,7 @@ class GetOverviewRequest(_message.Message):
     CHECK_HEALTH_FIELD_NUMBER: _builtins.int
     QUERY_FIELD_NUMBER: _builtins.int
     THOROUGH_FIELD_NUMBER: _builtins.int
+    WITH_LAST_CHECK_FIELD_NUMBER: _builtins.int
     check_health: _builtins.bool
     """Check hosts, nodes and add-ons first. This takes up to 25 s if some do not respond."""
     query: _builtins.bytes
@@ -438,16 +439,19 @@ class GetOverviewRequest(_message.Message):
     """With check_health: ask every host that the query matches, and wait for those that are still checking.
     Unless the caller is a viewer, also run a connectivity check, which starts pods.
     """
+    with_last_check: _builtins.bool
+    """Without check_health: include the result of the last check that was not thorough, if it is recent."""
     def __init__(
         self,
         *,
         check_health: _builtins.bool = ...,
         query: _builtins.bytes = ...,
         thorough: _builtins.bool = ...,
+        with_last_check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_health", b"check_health", "query", b"query", "thorough", b"thorough"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_health", b"check_health", "query", b"query", "thorough", b"thorough", "with_last_check", b"with_last_check"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

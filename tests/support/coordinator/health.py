@@ -10,13 +10,15 @@ from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.fleet import ALL_HOSTS, HostQuery
 from kubefort.model.reports.health import Finding, HostHealth
 from kubefort.model.reports.overview import Overview
+from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.lifecycle.health.assessment import Assessment
 
 from tests.explore import orders
 from tests.explore.cluster import SimulatedCluster
 from tests.explore.host import Agent
 from tests.explore.rest import Object
 from tests.explore.templates import bootstrap_arguments, entries
-from tests.support.kfctl.fixes import findings
+from tests.support.kfctl.fixes import sent
 
 
 def checked(
@@ -31,13 +33,22 @@ def checked(
     return cluster.do(check)
 
 
+def overview_of(coordinator: Coordinator) -> Overview:
+    """Return the overview of a coordinator that no server runs. It describes only the control-plane hosts."""
+    assessment = Assessment(coordinator)
+    for host in coordinator.records.hosts():
+        assessment.examine(host, coordinator.clock())
+    overview, _ = assessment.conclude(record.state for record in coordinator.records.operations())
+    return overview
+
+
 def status(cluster: SimulatedCluster) -> tuple[Finding, ...]:
-    return findings(checked(cluster))
+    return sent(checked(cluster))
 
 
 def doctor(cluster: SimulatedCluster, config: Path | None = None) -> tuple[Finding, ...]:
     """Return the findings of a thorough check, without advice."""
-    return findings(checked(cluster, thorough=True, config=config))
+    return sent(checked(cluster, thorough=True, config=config))
 
 
 def answering(failing_steps: tuple[str, ...] = (), **fields: Any) -> orders.Answer:

@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Any
 
-from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.status import CertificateState, Condition, Event, Facts, NodeStatus
 from kubefort.model.operations.operation import OperationState, PhaseState
 from kubefort.model.operations.phases import summarized
@@ -18,6 +17,8 @@ from kubefort.model.reports.overview import HostOverview, Overview, ServiceAddre
 from kubefort.model.settings.cluster import Cluster, RunMode, VirtualIP
 from msgspec.structs import replace
 from playwright.async_api import Browser, Page, async_playwright
+
+from tests.support.kfctl.overviews import queried
 
 NOW = time.time()
 PLANES = ("cp1", "cp2", "cp3")
@@ -132,6 +133,7 @@ class Fleet:
     members: EtcdStatus
     health: ClusterHealth = field(default_factory=ClusterHealth)
     history: tuple[Event, ...] = ()
+    last_check: ClusterHealth | None = None
 
     def change(self, name: str, /, **changes: Any) -> None:
         hosts = (replace(host, **changes) if host.name == name else host for host in self.whole.hosts)
@@ -141,14 +143,14 @@ class Fleet:
         """Stand in for `kfctl.dashboard.source.connect`."""
         return contextlib.nullcontext(self)
 
-    async def overview(self, query: HostQuery, health: ClusterHealth | None = None) -> Overview:
+    async def overview(self, query: HostQuery, *, with_last_check: bool) -> Overview:
         operations = tuple(map(summarized, self.whole.operations))
-        return host_rows.with_states(
-            host_rows.queried(replace(self.whole, health=health, operations=operations), query)
-        )
+        health = self.last_check if with_last_check else None
+        return queried(replace(self.whole, health=health, operations=operations), query)
 
     async def checked_overview(self, query: HostQuery) -> Overview:
-        return await self.overview(query, self.health)
+        self.last_check = self.health
+        return await self.overview(query, with_last_check=True)
 
     async def operation(self, id: str) -> OperationState:
         return next(state for state in self.whole.operations if state.id == id)

@@ -7,9 +7,10 @@ from typing import Any
 
 import click
 from kfctl.main import cli
-from kubefort.diagnosis import cluster
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
+
+from tests.support.kfctl.overviews import queried
 
 
 def parse(words: Sequence[str]) -> None:
@@ -43,9 +44,14 @@ def faults(problem: Finding) -> Iterator[str]:
                 yield f"{each}: {error.format_message()}"
 
 
-def findings(overview: Overview, *, advice: bool = False) -> tuple[Finding, ...]:
-    """Return the findings for an overview, and assert that their fixes follow the rules."""
-    found = cluster.diagnose(overview, advice=advice)
+def findings(whole: Overview, *, advice: bool = False) -> tuple[Finding, ...]:
+    """Diagnose an overview that lists every host, and return its findings like `sent`."""
+    return sent(queried(whole), advice=advice)
+
+
+def sent(answer: Overview, *, advice: bool = False) -> tuple[Finding, ...]:
+    """Return the findings in the coordinator's answer, and assert that their fixes follow the rules."""
+    found = (*answer.findings, *answer.advice) if advice else answer.findings
     assert [(each.reason, fault) for each in found for fault in faults(each)] == []
     return found
 

@@ -3,8 +3,12 @@
 from typing import Any
 
 import msgspec
+from kfctl.output.status import page
+from kubefort.diagnosis import host_rows
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.operations.operation import OperationState, OperationStatus, PhaseState
+from kubefort.model.reports.fleet import ALL_HOSTS, HostQuery
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster, Role, VirtualIP
 
@@ -34,3 +38,17 @@ def host(name: str, holder: bool = False, role: Role = "control-plane", **change
 def overview(*hosts: HostOverview, vip: bool = True, **changes: object) -> Overview:
     cluster = Cluster("v1.36.2", vip=VirtualIP("10.0.0.100") if vip else None)
     return msgspec.structs.replace(Overview("9", 100.0, cluster, hosts), **changes)
+
+
+def queried(whole: Overview, query: HostQuery = ALL_HOSTS) -> Overview:
+    """Return the coordinator's answer to a query, if `whole` lists every host of the cluster."""
+    hosts = {host.name: host for host in whole.hosts}
+    rows = [host_rows.row_of(host, whole.time, whole.version) for host in whole.hosts]
+    selected, _ = host_rows.with_hosts(whole, rows, query, hosts.__getitem__)
+    return diagnose(selected, rows, hosts.__getitem__)
+
+
+def status_page(whole: Overview) -> str:
+    """Return what `kfctl status` prints, if `whole` lists every host of the cluster."""
+    answer = queried(whole)
+    return page(answer, answer.findings)

@@ -17,7 +17,7 @@ from kfctl.local import coordinator_setup, probes, staging
 from kfctl.main import cli
 from kubefort.errors import InvalidInput, Refused
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import ClusterHealth, Finding
+from kubefort.model.reports.health import Finding
 from kubefort.system import files, paths
 
 from tests.explore.objects import pod
@@ -268,8 +268,8 @@ def test_version_without_a_choice_prints_that_of_kfctl(both):
 def test_fixes_name_the_cluster_unless_they_are_for_a_host(cluster, both):
     script = fixes.run(*fixes.script("touch a\nkfctl apply -f a"))
     todo = (fixes.kfctl("node", "unpause", "w1"), fixes.kfctl("restore", host="cp1"), script)
-    health = ClusterHealth((Finding("Novel", "a problem", fixes=todo),))
-    calls.edit_answers(cluster, "GetOverview", "overview", lambda overview: {**overview, "health": health})
+    problem = Finding("Novel", "a problem", fixes=todo)
+    calls.edit_answers(cluster, "GetOverview", "overview", lambda overview: {**overview, "findings": [problem]})
     findings = json.loads(kfctl("--context prod doctor -o json").stdout)
     (novel,) = [finding for finding in findings if finding["reason"] == "Novel"]
     assert [" ".join(fix["arguments"]) for fix in novel["fixes"]] == [

@@ -6,7 +6,6 @@ import msgspec
 import pytest
 from kfctl.dashboard import rows
 from kfctl.output import status, vip
-from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.status import BgpFailure, BgpSession, BgpStatus
 from kubefort.model.network.service_addresses import AddressPool, ServiceLoadBalancer
 from kubefort.model.reports import fleet
@@ -15,8 +14,8 @@ from kubefort.model.settings.cluster import Cluster, VirtualIP
 from kubefort_coordinator.features.metrics.hosts import bgp_samples
 from msgspec.structs import replace
 
-from tests.support.kfctl.fixes import findings
-from tests.support.kfctl.overviews import host, operation, overview
+from tests.support.kfctl.fixes import sent
+from tests.support.kfctl.overviews import host, operation, overview, queried
 
 API = "192.0.2.10/32"
 UP = BgpSession("10.0.0.253", "established", 65010, 65001, bfd="up", since=40.0, exported=1)
@@ -27,17 +26,17 @@ ANNOUNCING, IDLE = BgpStatus((UP,), (API,)), BgpStatus((UP,))
 def cluster(*planes: BgpStatus | None, workers: tuple[HostOverview, ...] = (), **changes: object) -> Overview:
     hosts = (host(f"cp{number}", holder=True, bgp=each) for number, each in enumerate(planes, 1))
     settings = Cluster("v1.36.2", vip=VirtualIP("192.0.2.10", mode="bgp"))
-    return host_rows.queried(overview(*hosts, *workers, vip=False, cluster=settings, **changes), fleet.CONTROL_PLANES)
+    return queried(overview(*hosts, *workers, vip=False, cluster=settings, **changes), fleet.CONTROL_PLANES)
 
 
 def judged(seen: Overview) -> list[tuple[str, str, tuple[str, ...]]]:
-    return [(each.reason, each.severity, each.hosts) for each in findings(seen)]
+    return [(each.reason, each.severity, each.hosts) for each in sent(seen)]
 
 
 def test_any_number_of_hosts_may_announce_the_virtual_ip() -> None:
     seen = cluster(ANNOUNCING, BgpStatus((UP,), reduced=(API,)), IDLE)
     assert judged(seen) == []
-    assert "192.0.2.10, announced over BGP by cp1, cp2\n" in status.page(seen)
+    assert "192.0.2.10, announced over BGP by cp1, cp2\n" in status.page(seen, ())
     assert [(each["holders"], each["bgp"]) for each in rows.addresses(seen)] == [(("cp1", "cp2"), True)]
 
 
@@ -67,19 +66,19 @@ def test_severity_of_sessions(sessions: tuple[BgpSession, ...], expected: object
     worker = host("w1", role="worker", bgp=BgpStatus(sessions))
     assert judged(cluster(ANNOUNCING, workers=(worker,))) == expected
     away = cluster(ANNOUNCING, workers=(replace(worker, connected=False),))
-    assert [each.reason for each in findings(away)] == ["AgentDisconnected"]
+    assert [each.reason for each in sent(away)] == ["AgentDisconnected"]
 
 
 def test_a_reply_that_the_agent_cannot_parse_is_an_error() -> None:
     worker = host("w1", role="worker", bgp=BgpStatus(unknown=True, unreadable="found 'nonsense'"))
-    (found,) = findings(cluster(ANNOUNCING, workers=(worker,)))
+    (found,) = sent(cluster(ANNOUNCING, workers=(worker,)))
     assert (found.reason, found.severity, "nonsense" in found.detail) == ("BgpStatusUnreadable", "error", True)
 
 
 @pytest.mark.parametrize("source", ["10.0.2.77", ""])
 def test_fixes_name_the_source_of_the_session_and_not_the_advertise_address(source: str) -> None:
     worker = host("w1", role="worker", bgp=BgpStatus((replace(DOWN, source=source),)))
-    (found,) = findings(cluster(ANNOUNCING, workers=(worker,)))
+    (found,) = sent(cluster(ANNOUNCING, workers=(worker,)))
     assert source in found.fixes[0].description
     assert f"{worker.address} " not in found.fixes[0].description
 
@@ -88,7 +87,7 @@ def test_a_fleet_has_one_finding_for_each_cause_whatever_its_peers() -> None:
     causes = [*BgpFailure] * 10
     sessions = (replace(DOWN, peer=f"10.0.{number}.1", failure=each) for number, each in enumerate(causes))
     workers = tuple(host(f"w{n}", role="worker", bgp=BgpStatus((each,))) for n, each in enumerate(sessions))
-    found = findings(cluster(ANNOUNCING, workers=workers))
+    found = sent(cluster(ANNOUNCING, workers=workers))
     assert [(each.subject, len(each.hosts)) for each in found] == [(each, 10) for each in BgpFailure]
     assert len({each.message.rpartition("more): ")[2] for each in found}) == len(BgpFailure)
     assert all(DOWN.evidence in each.detail and "{" not in each.command for each in found)

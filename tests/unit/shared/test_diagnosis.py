@@ -1,9 +1,8 @@
 import msgspec
 import pytest
 from kfctl.dashboard import rows
-from kfctl.output.status import page
-from kubefort.diagnosis.host_rows import host_state, queried
-from kubefort.diagnosis.hosts import unhealthy
+from kubefort.diagnosis.host_rows import host_state
+from kubefort.diagnosis.on_host import unhealthy
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.disks import MissingData
 from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, Pending
@@ -13,7 +12,7 @@ from kubefort.model.reports.overview import BackupOverview, Overview, SnapshotOv
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
 
 from tests.support.kfctl.fixes import findings
-from tests.support.kfctl.overviews import host, operation, overview
+from tests.support.kfctl.overviews import host, operation, overview, status_page
 
 
 def summaries(seen: Overview) -> list[str]:
@@ -23,7 +22,7 @@ def summaries(seen: Overview) -> list[str]:
 def test_single_vip_holder_is_healthy() -> None:
     seen = overview(host("cp1"), host("cp2", holder=True), host("cp3"))
     assert summaries(seen) == []
-    assert "10.0.0.100, held by cp2" in page(seen)
+    assert "10.0.0.100, held by cp2" in status_page(seen)
 
 
 def test_no_holder_and_two_holders_are_errors() -> None:
@@ -39,7 +38,7 @@ def test_nothing_is_concluded_from_a_host_whose_vip_status_is_unknown() -> None:
     slow = msgspec.structs.replace(slow, status=msgspec.structs.replace(slow.status, vip={}, vip_unknown=True))
     seen = overview(slow, host("cp2"), host("cp3"))
     assert [(each.reason, each.severity) for each in findings(seen)] == [("HealthUnknown", "warning")]
-    assert "holder unknown" in page(seen)
+    assert "holder unknown" in status_page(seen)
     assert summaries(overview(slow, host("cp2", holder=True), host("cp3"))) == []
 
 
@@ -58,11 +57,10 @@ def test_a_missing_holder_is_no_error_without_vip_or_during_operation() -> None:
 
 @pytest.mark.parametrize("unreachable", [False, True])
 def test_only_evidence_suggests_to_power_on_a_group_of_hosts(*, unreachable: bool) -> None:
-    """After a change of leader, all agents are disconnected, and the overview describes only a few of their hosts."""
+    """After a change of leader, all agents are disconnected."""
     names = ("cp1", "cp2", "cp3", "w1", "w2")
-    described = [msgspec.structs.replace(host(name), connected=False, unreachable=unreachable) for name in names[:3]]
-    group = Finding("AgentDisconnected", "", hosts=names)
-    problems = findings(msgspec.structs.replace(overview(*described, vip=False), groups=(group,)))
+    hosts = [msgspec.structs.replace(host(name), connected=False, unreachable=unreachable) for name in names]
+    problems = findings(overview(*hosts, vip=False))
     to_power_on = [fix.host for problem in problems for fix in problem.fixes if fix.kind == "power-on"]
     assert to_power_on == (list(names) if unreachable else [])
 
@@ -94,7 +92,7 @@ def test_missing_disk_is_named_and_nothing_suggests_a_restore() -> None:
     seen = overview(waiting, vip=False)
     assert [each.reason for each in findings(seen)] == ["DataMissing", "EtcdQuorumLost"]
     assert not [each for each in findings(seen) if "restore" in each.command or "rebuild" in each.command]
-    assert "/data is not mounted" in page(seen)
+    assert "/data is not mounted" in status_page(seen)
     assert host_state(waiting, seen.time) == "NotReady"
 
 
@@ -109,7 +107,7 @@ def test_failed_preflight_check_quotes_its_hint() -> None:
 def test_status_shows_only_first_line_of_long_cause() -> None:
     failed = operation("failed", phases=(), error="preflight found 1 error:\n  w1: [Swap] swap is on")
     seen = overview(host("cp1"), vip=False, operations=(failed,))
-    assert "Join w1 failed (preflight found 1 error)\n" in page(seen) + "\n"
+    assert "Join w1 failed (preflight found 1 error)\n" in status_page(seen) + "\n"
     assert "w1: [Swap]" in findings(seen)[0].detail
 
 
@@ -147,7 +145,7 @@ def test_unreachable_host_is_distinguished_from_disconnected_agent() -> None:
 
 @pytest.mark.parametrize(
     ("until", "what", "why"),
-    [(7300.0, ["paused for another 2h"], "pending changes: /etc/a: is missing"), (99.0, [], "")],
+    [(7300.0, ["paused for another 2h"], "«pending changes: /etc/a: is missing»"), (99.0, [], "")],
 )
 def test_a_paused_host_is_a_warning_with_the_time_left(until: float, what: list[str], why: str) -> None:
     differs = host(
@@ -158,7 +156,7 @@ def test_a_paused_host_is_a_warning_with_the_time_left(until: float, what: list[
     )
     seen = overview(msgspec.structs.replace(differs, paused_until=until), vip=False)
     assert summaries(seen) == [f"warning w1: the host is {each}" for each in what]
-    assert ("w1    worker  10.0.0.1  node   Paused" in page(queried(seen))) == bool(what)
+    assert ("w1    worker  10.0.0.1  node   Paused" in status_page(seen)) == bool(what)
     assert [(found.detail, found.command) for found in findings(seen)] == [(why, "kfctl node unpause w1") for _ in what]
 
 
@@ -197,7 +195,7 @@ def test_a_healthy_host_that_takes_a_change_is_no_error(
 def test_a_joining_host_downloads_before_it_has_components(pending: str, expected: str) -> None:
     one = host("w1", role="worker", converged=False, pending=(Pending("", pending, "an image"),), conditions=())
     found = findings(overview(msgspec.structs.replace(one, stage="prepared"), vip=False))
-    assert [(each.reason, each.detail) for each in found] == [(expected, "an image")]
+    assert [(each.reason, each.detail) for each in found] == [(expected, "«pending changes: an image»")]
 
 
 @pytest.mark.parametrize("state", ["expired", "revoked"])
@@ -257,7 +255,7 @@ def test_crashed_component_finding_has_cause_and_fix() -> None:
     assert "entries are missing" in found.detail
     assert found.command.splitlines()[0] == "kfctl etcd rebuild cp2"
     (unknown,) = findings(etcds("", "who knows", ""))
-    assert unknown.detail == "it does not run; last log line: who knows"
+    assert unknown.detail == "it does not run; «last log line: who knows»"
 
 
 @pytest.mark.parametrize(
@@ -324,14 +322,14 @@ def test_missing_verified_snapshot_is_a_warning() -> None:
         cp1, vip=False, operations=(made,), time=2000.0, snapshots=(unverified,), backup=BackupOverview(1.0)
     )
     assert summaries(seen) == ["warning : no verified etcd snapshot exists"]
-    assert "none yet" in page(seen)
+    assert "none yet" in status_page(seen)
 
 
 def test_old_snapshot_is_a_warning_only_if_snapshots_are_scheduled() -> None:
     saved = SnapshotOverview("a", 100.0, 100.0, 1, 1, 1, "v1.36.2")
     fresh = overview(host("cp1"), vip=False, time=7300.0, snapshots=(saved,), backup=BackupOverview(1.0))
     assert summaries(fresh) == []
-    assert "2h ago, verified" in page(fresh)
+    assert "2h ago, verified" in status_page(fresh)
     old = msgspec.structs.replace(fresh, time=100.0 + 9 * 3600)
     assert summaries(old) == ["warning : the newest verified etcd snapshot is 9h old"]
     never = msgspec.structs.replace(Cluster("v1.36.2"), etcd_snapshots=EtcdSnapshots(interval_hours=0))

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 from kubefort.diagnosis.groups import EXAMPLES, MAX_MESSAGES
-from kubefort.diagnosis.host_rows import queried
 from kubefort.findings import (
     CATALOGUE,
     CONTAINERD_DAMAGED,
@@ -17,6 +16,7 @@ from kubefort.findings import (
     declare,
     describe,
 )
+from kubefort.model import document
 from kubefort.model.hosts.status import Check, Condition, Pending
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import NO_HOSTS
@@ -24,14 +24,14 @@ from kubefort.model.reports.health import Finding
 from kubefort_coordinator.lifecycle.health.hosts import failed_checks
 from msgspec.structs import replace
 
-from tests.support.kfctl.fixes import findings
-from tests.support.kfctl.overviews import host, overview
+from tests.support.kfctl.fixes import sent
+from tests.support.kfctl.overviews import host, overview, queried
 from tests.support.paths import REPOSITORY
 
 
 def doctor(*by_host: tuple[Check, ...]) -> tuple[Finding, ...]:
     hosts = (host(f"w{number}", role="worker", warnings=each) for number, each in enumerate(by_host))
-    return findings(queried(overview(*hosts, vip=False), NO_HOSTS))
+    return sent(queried(overview(*hosts, vip=False), NO_HOSTS))
 
 
 @pytest.mark.parametrize("others", [0, 2, 40])
@@ -53,9 +53,18 @@ def test_the_messages_of_a_large_fleet_are_bounded() -> None:
     assert (len(found.hosts), len(found.detail.splitlines())) == (60, MAX_MESSAGES)
 
 
-def test_a_large_group_offers_to_revoke_only_the_hosts_whose_evidence_is_known() -> None:
+def test_long_messages_of_many_kinds_do_not_make_the_findings_unbounded() -> None:
+    def checks(number: int) -> tuple[Check, ...]:
+        return tuple(Check(f"Kind{kind}", "warning", f"{number:02000}") for kind in range(60))
+
+    found = doctor(*map(checks, range(25)))
+    assert len(found) == 60
+    assert len(document.encode(found)) < 1_300_000
+
+
+def test_a_large_group_offers_to_revoke_only_the_hosts_that_it_names() -> None:
     hosts = [replace(host(f"w{number}", role="worker"), contested="two addresses") for number in range(9)]
-    (finding,) = findings(queried(overview(*hosts, vip=False), NO_HOSTS))
+    (finding,) = sent(queried(overview(*hosts, vip=False), NO_HOSTS))
     assert [fix.arguments for fix in finding.fixes] == [("kfctl", "node", "revoke", f"w{n}") for n in range(EXAMPLES)]
 
 
@@ -120,5 +129,5 @@ def test_a_new_warning_of_an_agent_needs_only_its_declaration(count: int, monkey
 def test_each_cause_in_a_large_group_is_shown_once(fault: Callable[[str], dict[str, Any]]) -> None:
     causes = (*["<full>"] * 30, "<read-only>", "<full>")
     hosts = (host(f"w{number}", role="worker", **fault(why)) for number, why in enumerate(causes))
-    (found,) = findings(queried(overview(*hosts, vip=False), NO_HOSTS))
+    (found,) = sent(queried(overview(*hosts, vip=False), NO_HOSTS))
     assert re.findall("<(.*?)>", found.detail) == ["full", "read-only"]

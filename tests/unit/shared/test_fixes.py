@@ -7,7 +7,6 @@ from collections.abc import Iterator
 import click
 import pytest
 from kubefort import findings as catalogue
-from kubefort.diagnosis.host_rows import queried
 from kubefort.findings import CATALOGUE
 from kubefort.model.hosts.status import Condition
 from kubefort.model.operations.power_record import Fence, PowerRecord
@@ -20,8 +19,8 @@ from kubefort.model.reports.overview import Absence, HostOverview, HostPower, Sn
 from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
 
-from tests.support.kfctl.fixes import faults, findings, parse
-from tests.support.kfctl.overviews import host, operation, overview
+from tests.support.kfctl.fixes import faults, findings, parse, sent
+from tests.support.kfctl.overviews import host, operation, overview, queried
 from tests.support.paths import REPOSITORY
 
 WORKER = host("w1", role="worker")
@@ -122,7 +121,7 @@ def test_only_a_person_can_finish_a_fence_without_a_bmc(has_bmc: bool, kind: str
 def test_a_finding_about_a_group_has_fixes_for_more_than_its_examples(example: HostOverview, count: int) -> None:
     names = [f"w{number:02}" for number in range(count)]
     seen = queried(overview(*(replace(example, name=name) for name in names), vip=False), NO_HOSTS)
-    (found,) = findings(seen)
+    (found,) = sent(seen)
     assert [each.host or each.arguments[-1] for each in found.fixes] == names[: fixes.MAX_HOSTS]
 
 

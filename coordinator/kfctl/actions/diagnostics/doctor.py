@@ -5,8 +5,7 @@ from pathlib import Path
 
 import click
 from kubefort import findings
-from kubefort.diagnosis.cluster import diagnose
-from kubefort.diagnosis.hosts import MAX_CLOCK_SKEW_S, clock_ahead, unhealthy
+from kubefort.diagnosis.on_host import unhealthy
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.run_modes import run_modes
 from kubefort.model import document
@@ -14,7 +13,7 @@ from kubefort.model.hosts.spec import decode_stored
 from kubefort.model.hosts.status import Condition
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
-from kubefort.model.reports.health import ClusterHealth, Finding
+from kubefort.model.reports.health import MAX_CLOCK_SKEW_S, ClusterHealth, Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.text import duration
 from kubefort.system import paths
@@ -24,6 +23,7 @@ from kfctl.actions.diagnostics import local_causes
 from kfctl.actions.hosts.missing_data import local_missing_data, with_local_missing_data
 from kfctl.actions.recovery import cluster_view, full_etcd, leaderless, moved_hosts
 from kfctl.api.client import connect
+from kfctl.api.version_skew import findings_of
 from kfctl.cli import contexts, hints
 from kfctl.cli.host_options import require_found
 from kfctl.local import damaged_files, expired_certificates, full_disks, probes
@@ -47,7 +47,7 @@ async def examine(
         async with connect(config, redact=redact, wait_s=ELECTION_WAIT_S) as client:
             asked_at = time.time()
             overview = await client.checked_overview(query, thorough=True)
-            about_cluster = list(with_local_missing_data(diagnose(overview, advice=True)))
+            about_cluster = [*with_local_missing_data(findings_of(overview)), *overview.advice]
             about_cluster += _check_local_clock(overview, asked_at, answered_at=time.time())
             if not await client.bundles():
                 about_cluster.append(findings.NO_BUNDLE.report())
@@ -132,7 +132,7 @@ def _check_local_clock(overview: Overview, asked_at: float, answered_at: float) 
 def _agrees_with_coordinator_clock(host: HostOverview) -> bool:
     if not host.connected or host.status is None or not host.status.facts.time:
         return False
-    return abs(clock_ahead(host)) <= MAX_CLOCK_SKEW_S
+    return abs(host.clock_ahead_s) <= MAX_CLOCK_SKEW_S
 
 
 async def _check_disks_or_components(*, has_quorum: bool = True) -> list[Finding]:

@@ -1,7 +1,7 @@
 """The missing disks of the host that kfctl runs on, for `kfctl status` and `kfctl doctor`."""
 
 from kubefort import findings
-from kubefort.diagnosis.hosts import missing_data
+from kubefort.diagnosis.on_host import missing_data
 from kubefort.model.reports.health import Finding
 
 from kfctl.local import disks

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
-from kubefort.diagnosis.backups import newest_snapshot
 from kubefort.errors import Refused
 from kubefort.kubeadm.addresses import canonical
 from kubefort.model import document
@@ -67,7 +66,7 @@ async def _hosts_that_answer(hosts: Sequence[HostOverview]) -> tuple[str, ...]:
 def _newest_snapshot_name(overview: Overview) -> str | None:
     if overview.newer_snapshot:
         return overview.newer_snapshot
-    snapshot = newest_snapshot(overview)
+    snapshot = overview.newest_snapshot
     return snapshot.name if snapshot else None
 
 

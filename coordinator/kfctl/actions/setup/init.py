@@ -14,7 +14,6 @@ import click
 from kubefort import findings
 from kubefort.config import addon_files, host_files, loader, power
 from kubefort.config.loader import ClusterFile
-from kubefort.diagnosis import releases
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import host_port, network_of
 from kubefort.model import document
@@ -243,8 +242,9 @@ class _InitRun:
 
     async def _print_result(self, bootstrap: OperationState) -> None:
         """Print the warnings about the new cluster, and a new join command for each role."""
-        for finding in releases.of_runtimes(await self.client.overview(NO_HOSTS)):
-            self.report.note(f"warning: {finding.message}; {finding.detail}")
+        for finding in (await self.client.overview(NO_HOSTS)).advice:
+            if finding.reason in findings.OUTDATED_RUNTIMES:
+                self.report.note(f"warning: {finding.message}; {finding.detail}")
         commands = {role: await self._join_command(role) for role in (CONTROL_PLANE, WORKER)}
         overview = await self.client.overview(NO_HOSTS)
         if _lacks_workload_host(overview):

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import click
 import msgspec
 from click.core import ParameterSource
-from kubefort.diagnosis.releases import problems as outdated_releases
 from kubefort.errors import Refused
+from kubefort.findings import OUTDATED
 from kubefort.kubeadm import upgrades as rules
 from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
@@ -258,7 +258,8 @@ async def show_choices(config: Path, sources: Sources, output: Output) -> bool:
     current = overview.cluster.kubernetes_version
     warnings = [
         f"{finding.message}; {finding.detail}" if finding.detail else finding.message
-        for finding in outdated_releases(overview)
+        for finding in overview.advice
+        if finding.reason in OUTDATED
     ]
     use_proxy_of(overview.cluster)
     choices = targets(parse(current), bundles)

@@ -29,7 +29,6 @@ from kubefort_coordinator.core import clocks, feature, hooks
 from kubefort_coordinator.core import coordinators as replication
 from kubefort_coordinator.core.api import bundle_admission, operator_binding
 from kubefort_coordinator.core.api.authorization import CALLER
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import planner
@@ -54,7 +53,6 @@ class Control(ControlServiceServicer):
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
         self._runner = runner
-        self._overviews = Overviews(coordinator, runner)
         self._planners = planners(installed_features(coordinator))
         for installed_feature in installed_features(coordinator):
             for rpc_name, handler in installed_feature.calls(coordinator, runner).items():
@@ -123,9 +121,6 @@ class Control(ControlServiceServicer):
         workloads = tuple(request.ignored_workloads)
         state = await off_loop.run(lambda: self._runner.resume(request.id, checks, workloads))
         return wire.ResumeOperationResponse(operation=document.encode(state))
-
-    async def GetOverview(self, request: wire.GetOverviewRequest, context: Any) -> wire.GetOverviewResponse:
-        return self._overviews.respond(request)
 
     async def WatchEvents(
         self, request: wire.WatchEventsRequest, context: Any

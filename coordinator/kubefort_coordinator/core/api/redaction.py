@@ -12,7 +12,7 @@ the word. So there are two steps, and the first does not depend on any secret:
 import asyncio
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,6 +25,7 @@ from kubefort.model.hosts.status import Check, Event, NodeStatus
 from kubefort.model.operations.operation import OperationState, Plan
 from kubefort.model.operations.phases import PREFLIGHT, WAIT_FOR_HOSTS
 from kubefort.model.reports import health
+from kubefort.model.reports.fixes import Fix
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER
 from kubefort.model.text import QUOTATION
@@ -108,7 +109,7 @@ class Redactor:
         admin_arguments = {
             operation.state.id: operation.arguments
             for operation in self._records.operations()
-            if self._needs_admin(operation.state)
+            if self._needs_admin(operation.state.id)
         }
         state_of_sources = (settings, list(admin_arguments), sources.coordinator_stamp(self._coordinator.directory))
         if self._collecting is None or state_of_sources != self._collected_from:
@@ -175,14 +176,19 @@ class Redactor:
             return text
         return self._secrets.hide_non_words(without_quotations(text))
 
-    def _needs_admin(self, state: OperationState) -> bool:
-        record = self._records.operation(state.id)
-        return record is not None and role_for_operation(state.kind, record.arguments, self._records) == "admin"
+    def _needs_admin(self, id: str) -> bool:
+        record = self._records.operation(id)
+        return record is not None and role_for_operation(record.state.kind, record.arguments, self._records) == "admin"
 
     def _redact_overview(self, overview: Overview) -> Overview:
+        control_planes = {host.name for host in overview.known_hosts if host.role == CONTROL_PLANE}
+
+        def redact(problems: Sequence[health.Finding]) -> tuple[health.Finding, ...]:
+            return tuple(self._redact_finding(finding, control_planes) for finding in problems)
+
         cluster_health = overview.health
         if cluster_health is not None:
-            cluster_health = replace(cluster_health, problems=tuple(map(self._redact_finding, cluster_health.problems)))
+            cluster_health = replace(cluster_health, problems=redact(cluster_health.problems))
         return replace(
             overview,
             redacted=True,
@@ -190,17 +196,27 @@ class Redactor:
             hosts=tuple(map(self._redact_host, overview.hosts)),
             other_hosts=tuple(map(self._redact_host, overview.other_hosts)),
             operations=tuple(map(self._redact_operation, overview.operations)),
-            service_problems=tuple(map(self._redact_finding, overview.service_problems)),
+            service_problems=redact(overview.service_problems),
             health=cluster_health,
+            findings=None if overview.findings is None else redact(overview.findings),
         )
 
-    def _redact_finding(self, finding: health.Finding) -> health.Finding:
+    def _redact_finding(self, finding: health.Finding, control_planes: Container[str]) -> health.Finding:
+        # A finding with a variant repeats the status of its first host, or of hosts with the same role.
+        is_from_control_plane = bool(finding.variant and finding.hosts) and finding.hosts[0] in control_planes
+        redact = self._redact_control_plane_text if is_from_control_plane else self._redact_text
+        is_private = bool(finding.operation) and self._needs_admin(finding.operation)
         return replace(
             finding,
-            message=self._redact_text(finding.message),
-            detail=self._redact_text(finding.detail),
-            fixes=tuple(replace(fix, description=self._redact_text(fix.description)) for fix in finding.fixes),
+            message=redact(finding.message),
+            detail=ADMINS_ONLY if is_private else redact(finding.detail),
+            fixes=tuple(map(self._redact_fix, finding.fixes)),
+            variant="",
         )
+
+    def _redact_fix(self, fix: Fix) -> Fix:
+        arguments = tuple(map(self._secrets.hide_unguessable, fix.arguments))  # one can be a host's Check.parameter
+        return replace(fix, arguments=arguments, description=self._redact_text(fix.description))
 
     def _redact_host(self, host: HostOverview) -> HostOverview:
         if host.power is not None:
@@ -221,7 +237,7 @@ class Redactor:
         host gets the messages of its join, those of the checks before a cluster is created, and quotations of itself.
         """
         if calling_host is None:
-            is_private = self._needs_admin(state)
+            is_private = self._needs_admin(state.id)
             public_phases: tuple[str, ...] = ()
         else:
             is_private = state.kind != "join"
@@ -320,6 +336,8 @@ def _overview_for_support(overview: dict[str, Any], secrets: KnownValues) -> Any
     for key in ("hosts", "otherHosts"):
         for redacted_host, host in zip(redacted.get(key, ()), overview.get(key, ()), strict=True):
             redacted_host["name"] = host["name"]
+    for redacted_finding, finding in zip(redacted.get("findings", ()), overview.get("findings", ()), strict=True):
+        redacted_finding["hosts"] = finding.get("hosts", [])
     if "cluster" in overview:
         redacted["cluster"] = overview["cluster"]
     return redacted

@@ -4,9 +4,8 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from kubefort import findings
-from kubefort.diagnosis.hosts import MAX_CLOCK_SKEW_S
 from kubefort.model.reports import fixes
-from kubefort.model.reports.health import Finding
+from kubefort.model.reports.health import MAX_CLOCK_SKEW_S, Finding
 from kubefort.model.text import format_names
 from kubefort.pki import identity
 from msgspec.structs import replace

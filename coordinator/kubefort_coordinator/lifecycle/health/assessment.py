@@ -42,7 +42,8 @@ class Assessment:
         """Return an overview that describes only the control-plane hosts, and all findings, including the advice."""
         overview = fleet_view.without_hosts(self._coordinator, operations)
         overview, _ = host_rows.with_hosts(overview, self._rows, NO_HOSTS, self._hosts.__getitem__)
-        return overview, diagnose(replace(overview, health=self._background_health()), advice=True)
+        overview = diagnose(replace(overview, health=self._background_health()), self._rows, self._hosts.__getitem__)
+        return overview, (*(overview.findings or ()), *overview.advice)
 
     def _background_health(self) -> ClusterHealth:
         """Return the problems that the checks in the background have found."""

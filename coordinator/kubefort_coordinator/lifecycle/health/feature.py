@@ -20,7 +20,7 @@ class Health(Feature):
     controllers = (applications.Applications,)
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
-        return {"GetOverview": overview.CheckedOverviews(coordinator, runner).get}
+        return {"GetOverview": overview.Overviews(coordinator, runner).get}
 
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
         match point:

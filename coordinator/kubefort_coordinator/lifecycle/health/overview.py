@@ -1,15 +1,21 @@
-"""Answer GetOverview with the health checks that the caller asks for."""
+"""Answer GetOverview with the findings, after the checks that the caller asks for.
+
+The response grows with what the caller selects, not with the fleet.
+"""
 
 import asyncio
+import math
 import time
 from collections.abc import Sequence
 from typing import Any
 
 from kubefort.diagnosis import host_rows
+from kubefort.diagnosis.cluster import diagnose
 from kubefort.model import document
 from kubefort.model.access import includes
-from kubefort.model.reports import fleet
-from kubefort.model.reports.health import ClusterHealth, Finding, HostHealth
+from kubefort.model.operations.phases import summarized
+from kubefort.model.reports import fleet, selector
+from kubefort.model.reports.health import MAX_RESULT_AGE_S, ClusterHealth, Finding, HostHealth
 from kubefort.model.reports.overview import HostOverview
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.system.reachability import is_reachable
@@ -17,7 +23,8 @@ from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.api.authorization import CALLER, role_of
-from kubefort_coordinator.core.api.overview import PAGE_BYTES, Overviews, parse_query
+from kubefort_coordinator.core.api.fleet_view import FleetView, without_hosts
+from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import controller
 from kubefort_coordinator.core.engine.runner import Runner
@@ -27,8 +34,9 @@ from kubefort_coordinator.lifecycle.health.checker import LIVE_WORKERS, Checker
 from kubefort_coordinator.lifecycle.health.cluster import with_edits
 from kubefort_coordinator.lifecycle.health.connectivity import check as connectivity
 from kubefort_coordinator.lifecycle.health.connectivity import reporting
-from kubefort_coordinator.lifecycle.nodes import drain
 
+PAGE_BYTES = 1 << 20
+"""The hosts of one response. The caller asks for the remaining ones by name."""
 PROBE_WAIT_S = 0.05
 PROBE_MAX_AGE_S = 15.0
 RECONNECT_POLL_S = 0.5
@@ -37,9 +45,15 @@ HANDOVER_PROBES = 3
 """For HANDOVER_S, a new coordinator and its hosts are busy, so a host must miss this many probes to be unreachable."""
 
 
-class CheckedOverviews(Overviews):
+class Overviews:
+    """Builds overviews, and keeps what makes the next one cheap."""
+
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
-        super().__init__(coordinator, runner)
+        self._coordinator = coordinator
+        self._runner = runner
+        self._view = FleetView(coordinator)
+        self._last_check: ClusterHealth | None = None
+        self._last_check_at = -math.inf
         self._checker = Checker(coordinator)
         self._unreachable: Latest[frozenset[str]] = Latest()
 
@@ -48,7 +62,8 @@ class CheckedOverviews(Overviews):
 
         A health check does not judge agents that reconnect as planned: it waits for them, or starts again.
         """
-        query = parse_query(request)
+        query = decode_request(request.query or b"{}", fleet.HostQuery, "the host query")
+        selector.parse(query.selector)  # only to validate it
         coordinator = self._coordinator
         while True:
             last_reconnect = coordinator.sessions.reconnect_began
@@ -86,6 +101,11 @@ class CheckedOverviews(Overviews):
             rows = self._view.rows(answers)
         if health is not None:
             health = self._checker.with_reconnected(health, rows, answers)
+            if not request.thorough:
+                self._last_check = health
+                self._last_check_at = self._coordinator.monotonic()
+        elif request.with_last_check and self._coordinator.monotonic() - self._last_check_at < MAX_RESULT_AGE_S:
+            health = self._last_check
         unreachable = self._unreachable_hosts(probe)
 
         def describe_host(name: str) -> HostOverview:
@@ -94,7 +114,9 @@ class CheckedOverviews(Overviews):
                 return replace(host, unreachable=True)
             return host
 
-        overview, remaining = self._build(rows, query, describe_host, PAGE_BYTES, health)
+        overview = replace(without_hosts(self._coordinator, map(summarized, self._runner.states())), health=health)
+        overview, remaining = host_rows.with_hosts(overview, rows, query, describe_host, PAGE_BYTES)
+        overview = diagnose(overview, rows, describe_host)
         return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
 
     async def _check_health(
@@ -102,10 +124,9 @@ class CheckedOverviews(Overviews):
     ) -> tuple[dict[str, HostHealth], ClusterHealth]:
         """Run all checks concurrently. Return the agents' answers by host, and the problems."""
         rows_for_pods = host_rows.matching(rows, query) if thorough and may_start_pods else []
-        (answers, health), risks, _, _ = await asyncio.gather(
+        (answers, health), risks, _ = await asyncio.gather(
             self._checker.check(rows, query, thorough=thorough),
             self._risks(rows, query, thorough=thorough),
-            drain.abort_uncordoned(self._coordinator),
             self._start_pods(rows_for_pods),
         )
         return answers, await self._with_connectivity(health, risks, thorough=thorough)

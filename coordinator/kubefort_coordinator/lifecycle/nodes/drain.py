@@ -99,11 +99,11 @@ async def abort_uncordoned(coordinator: Coordinator) -> None:
 
 
 class FailedDrains(Controller):
-    """Aborts the failed drains whose nodes have been uncordoned, so that their alerts end without a health check."""
+    """Aborts the failed drains whose nodes have been uncordoned, so that their findings end."""
 
     name = "failed-drains"
-    delay_s = 30.0
-    interval_s = 30.0
+    delay_s = 10.0
+    interval_s = 10.0
 
     async def check(self) -> None:
         await abort_uncordoned(self._coordinator)

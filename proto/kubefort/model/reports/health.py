@@ -1,5 +1,6 @@
 """Findings, and the results of a health check: of one agent, and of the whole cluster."""
 
+from collections.abc import Iterable
 from typing import Literal
 
 from kubefort.model.hosts.status import AgentReport, Check, Condition, Severity
@@ -27,6 +28,10 @@ BUSY_GRACE_S = 60.0
 """On a busy host, timeouts are an error only after they have lasted this long without a single answer."""
 MAX_CLOCK_SKEW_S = 30.0
 """The maximum clock skew, which is also the limit for a host that joins."""
+EXPIRES_SOON_S = 30 * 86400.0
+"""A certificate is reported this long before it expires. The alert KubefortCertificateExpiring has the same limit."""
+FLEET_CA_WARNING_S = 365 * 86400.0
+"""The fleet CA is reported this long before it expires."""
 
 Life = Literal["alive", "gone", "unknown"]
 """The result of one host's probe of another."""
@@ -63,7 +68,8 @@ class Finding(AgentReport, frozen=True):
         hosts: The affected hosts. Empty if the finding is about the whole cluster.
         subject: The affected component, check, certificate, operation kind or Service (namespace/name), if any.
         variant: Text that differs between hosts that have this finding for different causes. When many hosts are
-            reported together, one host of each variant is quoted. The text itself appears only in JSON.
+            reported together, one host of each variant is quoted. The text itself appears only in an admin's JSON.
+        operation: The ID of the operation whose messages `detail` quotes, if any. Who may read them depends on it.
     """
 
     reason: str
@@ -74,6 +80,7 @@ class Finding(AgentReport, frozen=True):
     severity: Severity = "error"
     subject: str = ""
     variant: str = ""
+    operation: str = ""
 
     @property
     def command(self) -> str:
@@ -84,6 +91,11 @@ class Finding(AgentReport, frozen=True):
     def host(self) -> str:
         """The affected host if there is exactly one, otherwise empty."""
         return self.hosts[0] if len(self.hosts) == 1 else ""
+
+
+def healthy(problems: Iterable[Finding]) -> bool:
+    """Return whether none of the findings is an error."""
+    return not any(finding.severity == "error" for finding in problems)
 
 
 class ClusterHealth(AgentReport, frozen=True):

@@ -94,6 +94,13 @@ class HostOverview(Document, frozen=True):
     left_out: bool = False
     pool: str = ""
 
+    @property
+    def clock_ahead_s(self) -> float:
+        """The host's clock minus the coordinator's, or 0 if that is unknown."""
+        if self.status is None or not self.status.facts.time:
+            return 0.0
+        return self.status.facts.time - self.last_seen
+
 
 class CertificateExpiry(Document, frozen=True):
     """The certificate `name` on `host` expires at the Unix time `not_after`."""
@@ -201,8 +208,10 @@ class Overview(Document, frozen=True):
     Attributes:
         time: The Unix time on the coordinator's clock.
         hosts: The hosts that the query selects; see kubefort.model.reports.fleet.HostQuery.
-        groups: The findings about hosts in the whole fleet, with only their reason, subject, severity and hosts.
-        other_hosts: The control-plane hosts and the first hosts of each group, unless they are in `hosts`.
+        findings: What is wrong in the whole cluster, causes first. None from Kubefort 0.1.0, which sends none.
+        advice: The lasting risks of a cluster that works. `kfctl status` leaves them out.
+        groups: An index of the findings about hosts, with only their reason, subject, severity and hosts.
+        other_hosts: The control-plane hosts that are not in `hosts`.
         previous_version: The version that `kfctl upgrade rollback` would restore.
         etcd_version: The version of etcd that the cluster's bundles provide; "" for an external etcd, or if unknown.
         upgrading_to: The target of an upgrade that has started and not finished, otherwise "".
@@ -251,6 +260,8 @@ class Overview(Document, frozen=True):
     operators_unconfirmed: bool = False
     newer_snapshot: str = ""
     etcd_version: str = ""
+    findings: tuple[Finding, ...] | None = None
+    advice: tuple[Finding, ...] = ()
 
     @property
     def known_hosts(self) -> tuple[HostOverview, ...]:

@@ -137,7 +137,7 @@ async def test_the_page_is_stale_before_a_request_to_a_frozen_kfctl_fails(browse
 async def test_the_page_is_stale_if_the_coordinator_hangs_or_refuses(browser: Browser) -> None:
     fleet, woken = healthy_fleet(5), asyncio.Event()
 
-    async def hang_and_refuse(*_: object) -> None:
+    async def hang_and_refuse(*_: object, **__: object) -> None:
         await woken.wait()
         raise Refused("the operator alice was revoked")
 

@@ -16,9 +16,7 @@ from kfctl.api import credentials
 from kfctl.api.credentials import Operator
 from kfctl.main import SECTIONS, cli
 from kfctl.output.formatting import size
-from kfctl.output.status import page
 from kubefort import __version__
-from kubefort.diagnosis.host_rows import queried
 from kubefort.model import document
 from kubefort.model.hosts.spec import Node, NodeSpec
 from kubefort.model.hosts.status import Check, Condition, Event, Pending
@@ -34,7 +32,7 @@ from tests.support.coordinator import loopback
 from tests.support.kfctl import calls
 from tests.support.kfctl.cli import Kfctl, fake_binary, json_lines
 from tests.support.kfctl.identities import of_another_cluster
-from tests.support.kfctl.overviews import FINE, HOST, STATUS, operation
+from tests.support.kfctl.overviews import FINE, HOST, STATUS, operation, status_page
 
 SLOW = {"httpx", "rich", "cryptography", "yaml"}
 
@@ -97,7 +95,7 @@ def test_a_refusal_keeps_its_message_and_hint(cluster):
 
 
 def test_status_of_a_healthy_cluster(cluster):
-    text = page(queried(FINE))
+    text = status_page(FINE)
     assert "kubernetes, Kubernetes v1.36.2" in text
     assert "cp1   control-plane  10.0.0.1  node   Ready   2s ago" in text
     assert "No problems found." in text
@@ -108,7 +106,7 @@ def test_status_of_a_healthy_cluster(cluster):
 
 def test_status_shows_failed_conditions_and_running_operation():
     status = replace(STATUS, conditions=(Condition("etcd", False, "no leader", since=700.0),))
-    text = page(queried(replace(FINE, hosts=(replace(HOST, status=status),), operations=(operation(),))))
+    text = status_page(replace(FINE, hosts=(replace(HOST, status=status),), operations=(operation(),)))
     assert "cp1: etcd is unhealthy for 5m (no leader)" in text
     assert "node   NotReady" in text
     assert "Prepare w1: waiting for w1 to import images" in text

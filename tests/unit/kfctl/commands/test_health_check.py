@@ -3,12 +3,11 @@
 import json
 
 import pytest
-from kubefort.diagnosis.host_rows import queried
 from kubefort.model.reports.health import ClusterHealth, Finding
 from msgspec.structs import replace
 
 from tests.support.kfctl import calls
-from tests.support.kfctl.overviews import FINE
+from tests.support.kfctl.overviews import FINE, queried
 
 
 @pytest.mark.parametrize(("severity", "code"), [("error", 1), ("warning", 0)])
@@ -24,3 +23,10 @@ def test_a_problem_is_reported_with_its_cause(cluster, severity, code):
         findings = printed["findings"] if command == "status" else printed
         assert [finding["reason"] for finding in findings] == ["AddonCrashLoop"]
     assert [request.check_health for request in requests] == [True] * 4
+
+
+def test_a_coordinator_that_sends_no_findings_is_not_taken_for_healthy(cluster):
+    calls.answer_with(cluster, replace(FINE, version="0.1.0", health=ClusterHealth()))
+    for command in ("status", "doctor"):
+        result = cluster.kfctl_on("coordinator", command)
+        assert (result.exit_code, "the coordinator has 0.1.0" in result.stdout) == (1, True)

@@ -28,7 +28,7 @@ OVERVIEW = Overview(
     ),
     health=ClusterHealth((PROBLEM, Finding("HealthCheckPending", "a known problem", severity=NEW))),
     summary=FleetSummary(1, 1, {NEW: 1}),
-    groups=(Finding(NEW, "", hosts=("w1",)),),
+    findings=(PROBLEM, Finding("HealthCheckPending", "a known problem", severity=NEW)),
 )
 
 

@@ -72,7 +72,8 @@ def test_doctor_and_plan_warn_but_status_does_not(simulate):
         ("ContainerdOutdated", "1.6.20"),
         ("RuncOutdated", "1.5.2"),
     ]
-    assert (doctor.exit_code, status.exit_code, "Outdated" in status.stdout) == (0, 0, False)
+    of_status = str(json.loads(status.stdout)["findings"])
+    assert (doctor.exit_code, status.exit_code, "Outdated" in of_status) == (0, 0, False)
     assert len(cluster.json("upgrade plan")["warnings"]) == 4
 
 

@@ -121,16 +121,15 @@ def test_the_server_listens_on_loopback_and_refuses_a_port_in_use() -> None:
             server.listen(listener.getsockname()[1])
 
 
-def test_more_tabs_cause_no_more_calls(cluster, monkeypatch):
+def test_more_tabs_cause_no_more_calls(cluster):
     async def open_tabs():
         async with visiting(cluster.admin_config) as visitor:
             return await asyncio.gather(*(visitor.state(view) for view in ("overview", "hosts", "etcd") * 10))
 
-    monkeypatch.setattr(source, "SAMPLE", 1)  # as in a large fleet, the list of hosts needs a call of its own
     requests = calls.record(cluster, "GetOverview", "GetEtcdStatus")
     assert cluster.do(open_tabs)[0]["states"] == [["Ready", 3]]
     counts = Counter(type(request).__name__ for request in requests)
-    assert counts == {"GetOverviewRequest": 3, "GetEtcdStatusRequest": 1}
+    assert counts == {"GetOverviewRequest": 4, "GetEtcdStatusRequest": 1}
     assert sum(getattr(request, "check_health", False) for request in requests) == 1
 
 
@@ -211,3 +210,13 @@ def test_the_vendored_libraries_are_unchanged_and_have_licenses(tmp_path: Path) 
     (shutil.copytree(vendor, tmp_path / "vendor") / "htm.mjs").write_text("changed")
     with pytest.raises(KubefortError):
         sbom.vendored(tmp_path / "vendor")
+
+
+def test_a_coordinator_that_sends_no_findings_is_not_taken_for_healthy(cluster):
+    async def verdict():
+        async with visiting(cluster.admin_config) as visitor:
+            return (await visitor.state())["verdict"]["kind"]
+
+    assert cluster.do(verdict) == "healthy"
+    calls.edit_answers(cluster, "GetOverview", "overview", lambda overview: {**overview, "findings": None})
+    assert cluster.do(verdict) == "unhealthy"

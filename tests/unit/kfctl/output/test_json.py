@@ -12,7 +12,6 @@ from kfctl.actions.adoption import adopt
 from kfctl.actions.adoption.adopt_config import KubeadmState
 from kfctl.api.client import Client
 from kfctl.cli import exit_codes
-from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.log import LogLine
 from kubefort.model.hosts.status import (
     BgpFailure,
@@ -53,7 +52,7 @@ from tests.support.kfctl.cli import COMMANDS as ALL
 from tests.support.kfctl.kubeadm import found as kubeadms
 from tests.support.kfctl.logs import log_of
 from tests.support.kfctl.machine import Machine
-from tests.support.kfctl.overviews import operation
+from tests.support.kfctl.overviews import operation, queried
 from tests.support.paths import REPOSITORY
 from tests.support.vip.status import ACTIVE
 
@@ -248,7 +247,7 @@ def arrange(cluster, command):
     tap.after.clear()
     run_added_bundles(cluster)
     if command in SHOW_THE_OVERVIEW:
-        calls.answer_with(cluster, host_rows.queried(full_overview()))
+        calls.answer_with(cluster, queried(full_overview()))
     if command in WITH_A_STAND_IN:
         calls.run_a_label_instead(cluster)
     if command in ("apply", "config edit", "upgrade rollback"):

@@ -18,7 +18,7 @@ from kubefort_agent.features.registry import WATCHERS
 from tests.support.agent.reconciler import file, only
 from tests.support.coordinator.agent import install, no_checks
 from tests.support.coordinator.loopback import Loopback
-from tests.support.kfctl.fixes import findings
+from tests.support.kfctl.fixes import sent
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ async def test_drift_is_repaired_and_doctor_names_the_watcher(
             ours.unlink()
             await loopback.until(ours.exists)
             async with Client(credentials.admitted(loopback.fleet_address, loopback.operator)) as client:
-                found = findings(await client.checked_overview(HostQuery(), thorough=True))
+                found = sent(await client.checked_overview(HostQuery(), thorough=True))
             assert [each.hosts for each in found if f"watcher {kind.name} " in str(each)] == [("w-1",)]
             monkeypatch.setattr(watcher, "check", works)
             released.set()

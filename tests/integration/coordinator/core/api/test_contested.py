@@ -5,7 +5,6 @@ import time
 
 import grpc.aio
 import pytest
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput
 from kubefort.model.hosts.status import NodeStatus
 from kubefort.model.operations.operation import RestartArguments
@@ -50,7 +49,7 @@ def test_second_agent_is_an_error_until_the_host_is_revoked(cluster):
     assert any("kfctl node revoke w1" in phase.waiting_for for phase in restart.phases)
 
     cluster.crash_coordinator()
-    (finding,) = (finding for finding in diagnose(overview(cluster)) if finding.host == "w1")
+    (finding,) = (finding for finding in overview(cluster).findings if finding.host == "w1")
     assert (finding.reason, finding.severity) == ("IdentityContested", "error")
     assert (finding.fixes[0].arguments, finding.fixes[0].destructive) == (("kfctl", "node", "revoke", "w1"), True)
 

@@ -8,7 +8,6 @@ import msgspec
 import pytest
 from kfctl.actions.diagnostics.events import line
 from kfctl.output import certificates, status, vip
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput
 from kubefort.model import bounds, document
 from kubefort.model.hosts.status import CertificateState, Check, Condition, Event, Facts, NodeStatus, Pending
@@ -86,10 +85,10 @@ def test_hostile_status_cannot_break_output_change_specs_or_outlive_revocation(c
     )
     take_over(cluster).send(status=hostile)
     seen = overview(cluster)
-    for page in (status.page(seen), vip.page(seen), certificates.page(certificates.rows(seen), 0)):
+    for page in (status.page(seen, seen.findings), vip.page(seen), certificates.page(certificates.rows(seen), 0)):
         assert all(each.isprintable() and not each.startswith("FORGED") for each in page.split("\n"))
-    assert not any("evil" in finding.command or "FORGED" in finding.command for finding in diagnose(seen))
-    assert any("evil" in finding.detail for finding in diagnose(seen))
+    assert not any("evil" in finding.command or "FORGED" in finding.command for finding in seen.findings)
+    assert any("evil" in finding.detail for finding in seen.findings)
     assert cluster.coordinator.records.require_host("w1") == before
     cluster.call("RevokeHost", name="w1")
     assert status_of_w1(cluster) is None

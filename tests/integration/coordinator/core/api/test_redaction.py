@@ -10,8 +10,9 @@ from kfctl.api import credentials
 from kubefort.errors import KubefortError
 from kubefort.model import document
 from kubefort.model.hosts import support
-from kubefort.model.hosts.status import Condition, NodeStatus, Pending
+from kubefort.model.hosts.status import Check, Condition, NodeStatus, Pending
 from kubefort.model.operations.operation import LabelArguments, NodeChange, OperationState, PhaseState
+from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import ComponentSettings
 from kubefort.model.text import one_line, quoted
 from kubefort.redaction import sources
@@ -23,6 +24,7 @@ from kubefort_coordinator.core.api.redaction import without_quotations
 from kubefort_coordinator.core.api.transport import metering
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.core.util.budget import TokenBucket
+from msgspec.structs import replace
 
 from tests.explore.simulation import ADDRESS
 from tests.support.coordinator.loopback import LONG
@@ -73,7 +75,7 @@ def test_pods_log_reaches_only_an_admin_while_a_join_waits(simulate):
     cluster.join("w1")
     seen = [own_operation(cluster, "w1", b"AddonCrashLoop"), overview(cluster, "viewer"), overview(cluster, "operator")]
     assert [(b"CrashLoopBackOff" in each, WEAK.encode() in each) for each in seen] == [(True, False)] * 3
-    assert overview(cluster, "admin").count(WEAK.encode()) == 4
+    assert overview(cluster, "admin").count(WEAK.encode()) == 6
 
 
 @pytest.mark.parametrize("kind", ["join", "bootstrap"])
@@ -95,6 +97,44 @@ def test_quotation_without_a_source_is_hidden_from_a_viewer(cluster):
     cluster.coordinator.records.put_operation(OperationRecord(state, {}))
     assert WEAK.encode() in overview(cluster, "admin")
     assert WEAK.encode() not in overview(cluster, "viewer")
+
+
+def findings_for(cluster, role):
+    """Return the findings without a health check, which would replace the statuses that the test has set."""
+    answer = cluster.call("GetOverview", cluster.add_operator(f"the-{role}", role)).overview
+    return document.decode(answer, Overview, "the overview").findings
+
+
+def test_every_role_gets_the_same_findings_but_only_an_admin_their_quotations(cluster):
+    cluster.stop_agent("cp1", "w1", "w2")
+    store_values(cluster, STRONG)
+    crash = Condition("etcd", False, "not running", log=(f"no space left on device {WEAK}",))
+    diff = Pending("file", "OutOfSync", f"+ {WEAK}")
+    warning = Check("DiskSpace", "warning", f"full {STRONG}", parameter=f"/{STRONG}")
+    status = NodeStatus(1, False, cluster.host("cp1").facts, (crash,), (diff,), warnings=(warning,))
+    coordinator = cluster.coordinator
+    coordinator.sessions.connected("cp1")
+    coordinator.sessions.status("cp1", replace(status, observed_generation=coordinator.publisher.generation("cp1")))
+    failed = OperationState("configure-9", "configure", "", "failed", (), error=f"cp1 rejects {WEAK}")
+    coordinator.records.put_operation(OperationRecord(failed, {}))
+
+    for_admin, for_viewer = findings_for(cluster, "admin"), findings_for(cluster, "viewer")
+    assert [finding.reason for finding in for_viewer] == [finding.reason for finding in for_admin]
+    quoting = {finding.reason for finding in for_admin if WEAK in str(finding) or STRONG in str(finding)}
+    assert quoting == {"ComponentUnhealthy", "NotConverged", "HostCheckFailed", "OperationFailed"}
+    shown = str(for_viewer)
+    assert (WEAK in shown, STRONG in shown, "the disk is full" in shown) == (False, False, True)
+
+
+def test_a_finding_about_many_hosts_hides_a_short_secret_only_in_the_words_of_a_control_plane_host(simulate):
+    cluster = simulate(1, 4)
+    store_values(cluster, WEAK)
+    for host in cluster.hosts:
+        conditions = (Condition("kubelet", False, f"rejects {WEAK}"),)
+        host.edit_status = lambda _, status, conditions=conditions: replace(status, conditions=conditions)
+    cluster.wait(15)
+    unhealthy = [finding for finding in findings_for(cluster, "viewer") if finding.reason == "ComponentUnhealthy"]
+    assert {finding.hosts[0]: WEAK in finding.detail for finding in unhealthy} == {"cp1": False, "w1": True}
 
 
 def test_hidden_wait_completes_the_words_waiting_for(cluster):

@@ -114,7 +114,7 @@ def test_only_an_admin_sees_secrets(cluster, tmp_path):
         parts += [answer.operation for answer in cluster.call("WatchOperation", who, id=failed.id)]
         return b"\n".join(parts)
 
-    assert seen_by(cluster.admin_config).count(b"s3cr3t") == 24
+    assert seen_by(cluster.admin_config).count(b"s3cr3t") == 31
     viewer = cluster.add_operator("vera", "viewer")
     for seen in map(seen_by, (viewer, cluster.add_operator("otto", "operator"))):
         assert b"s3cr3t" not in seen

@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.model import document
 from kubefort.model.operations.power_record import Fence, PowerRecord
 from kubefort.model.reports.overview import Overview
@@ -27,7 +26,7 @@ def shown(cluster, *, doctor=False):
     response = cluster.call("GetOverview", check_health=doctor, thorough=doctor)
     overview = document.decode(response.overview, Overview, "overview")
     state = next(host.state for host in overview.hosts if host.name == "w1")
-    return state, {finding.reason: finding for finding in diagnose(overview)}
+    return state, {finding.reason: finding for finding in overview.findings}
 
 
 def remember(cluster, name, reading):

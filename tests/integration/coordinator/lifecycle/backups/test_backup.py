@@ -5,7 +5,6 @@ import asyncio
 import grpc.aio
 import pytest
 from kfctl.api import credentials
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import KubefortError, Refused, Unavailable
 from kubefort.model import document
 from kubefort.model.hosts.spec import NodeSpec
@@ -16,13 +15,13 @@ from kubefort.pki import identity
 from kubefort.v1 import fleet_pb2
 from kubefort.v1.fleet_pb2_grpc import FleetServiceStub
 from kubefort_coordinator.core.api.authorization import Caller, authorise, awaits_confirmation
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.lifecycle.backups.backup import take_over
 from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 from msgspec.structs import replace
 
+from tests.explore import callers
 from tests.explore.restores import back_up, confirm, coordinator_stopped, lose_and_restore
 from tests.explore.simulation import ADDRESS
 
@@ -58,7 +57,7 @@ def test_hosts_follow_restored_coordinator_and_keep_newer_state(simulate):
 
 def test_restore_deletes_tokens_lists_access_and_starts_nothing_until_confirmed(cluster):
     def reasons():
-        return [finding.reason for finding in diagnose(Overviews(cluster.coordinator, cluster.runner).overview())]
+        return [finding.reason for finding in callers.overview(cluster).findings]
 
     cluster.call("CreateToken", role="worker", uses=1)
     cluster.add_operator("mallory", "admin")

@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operations.etcd_operation import AcceptEtcdDataArguments
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
@@ -19,6 +18,7 @@ from kubefort_coordinator.main import setup
 from kubefort_coordinator.registry import with_features
 
 from tests.explore.bundles import bundle
+from tests.support.kfctl.fixes import findings
 from tests.support.servers import binaries
 from tests.support.servers.etcd import Members
 from tests.support.servers.processes import eventually
@@ -56,7 +56,7 @@ class Site:
 
     async def errors(self) -> list[str]:
         await etcd_data.watch(self.coordinator)
-        return [each.reason for each in diagnose(without_hosts(self.coordinator, ())) if each.severity == "error"]
+        return [each.reason for each in findings(without_hosts(self.coordinator, ())) if each.severity == "error"]
 
 
 @pytest.fixture

@@ -7,15 +7,12 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import OperationState, ResetArguments, RotateSnapshotKeyArguments
 from kubefort.model.settings.cluster import EtcdSnapshots
 from kubefort.system import files, paths
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import OperationRecord, OperatorRecord
 from kubefort_coordinator.lifecycle.backups import backup_file, retention, schedule, snapshots
 from kubefort_coordinator.lifecycle.backups.backup import write as write_backup
@@ -27,6 +24,7 @@ from kubefort_coordinator.registry import with_features
 
 from tests.explore.process import HostProcess
 from tests.explore.restores import KEY, PUBLIC
+from tests.support.coordinator.health import overview_of
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.damage import DAMAGES
 
@@ -261,8 +259,8 @@ def test_a_missing_snapshot_key_is_created_unless_snapshots_need_it(cluster, coo
 
 
 def asks_for_backup(coordinator: Coordinator) -> bool:
-    overview = Overviews(coordinator, Runner(coordinator, OPERATION_TYPES)).overview()
-    return any(each.command.startswith("kfctl backup") for each in diagnose(overview))
+    overview = overview_of(coordinator)
+    return any(each.command.startswith("kfctl backup") for each in overview.findings)
 
 
 CHANGES: dict[str, Callable[[Coordinator], object]] = {

@@ -5,7 +5,6 @@ import socket
 import msgspec
 import pytest
 from kubefort import findings
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Refused
 from kubefort.model import document
 from kubefort.model.operations.etcd_operation import DeleteSnapshotArguments, FetchSnapshotArguments, SnapshotArguments
@@ -14,13 +13,13 @@ from kubefort.model.settings import host_files
 from kubefort.model.settings.cluster import S3, EtcdSnapshots, Proxy
 from kubefort.redaction import sources
 from kubefort_coordinator.core import hooks
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.engine.phase import Done
 from kubefort_coordinator.lifecycle.backups import backup_file, snapshots, snapshots_s3
 from kubefort_coordinator.lifecycle.backups.feature import Backups
 from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE, require_snapshot
 from minio import Minio
 
+from tests.explore import callers
 from tests.support.servers import s3
 from tests.support.servers.registry import Reply, serving
 
@@ -85,8 +84,8 @@ def failure(cluster, name):
 
 
 def reasons(cluster):
-    overview = Overviews(cluster.coordinator, cluster.runner).overview()
-    return {finding.reason for finding in diagnose(overview)} & {"OperationFailed", "SnapshotNotUploaded"}
+    overview = callers.overview(cluster)
+    return {finding.reason for finding in overview.findings} & {"OperationFailed", "SnapshotNotUploaded"}
 
 
 def test_a_save_fails_if_its_upload_does_and_the_next_one_catches_up(cluster, store, store_that_is_down):

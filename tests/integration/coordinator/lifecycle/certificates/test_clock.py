@@ -3,18 +3,18 @@
 import datetime
 
 import pytest
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Refused
 from kubefort.model.hosts.status import CertificateState
 from kubefort.model.operations.power_record import Fence, PowerRecord
 from kubefort.pki import identity
 from kubefort_coordinator.core import clocks
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, RebootState
 from kubefort_coordinator.features.power import guards as power_guards
 from kubefort_coordinator.lifecycle.certificates import clock, rotate_fleet_ca
 from kubefort_coordinator.lifecycle.rollout import restart
 from kubefort_coordinator.lifecycle.virtual_ip import rotate_key
+
+from tests.explore import callers
 
 HOUR, YEAR = 3600.0, 365 * 86400.0
 ALL = ("cp1", "w1", "w2")
@@ -102,7 +102,7 @@ def test_doctor_names_clocks_that_agree_but_predate_the_cluster(cluster):
     def named(behind_s):
         set_clock(cluster, -behind_s)
         report(cluster, -behind_s)
-        findings = diagnose(Overviews(cluster.coordinator, cluster.runner).overview())
+        findings = callers.overview(cluster).findings
         return [finding.hosts for finding in findings if finding.reason == "ClockSkew"]
 
     for host in cluster.hosts:

@@ -14,7 +14,6 @@ from kfctl.actions.operation import perform, watch_operation
 from kfctl.api import credentials
 from kfctl.api.client import Client, UntrustedServer, connect
 from kfctl.local.enrolment import EnrolledHost, JoinTarget, can_verify
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operations.operation import OperationState, RotateFleetCAArguments
 from kubefort.pki import fleet_ca, identity
@@ -243,7 +242,7 @@ async def test_operators_renew_and_hosts_enrol_between_the_steps(fleet: Fleet) -
     assert await works(active)
     assert await works(copy)
     async with connect(fleet.config) as client:
-        assert "FleetCARotationUnfinished" in {each.reason for each in diagnose(await client.overview())}
+        assert "FleetCARotationUnfinished" in {each.reason for each in (await client.overview()).findings}
         (warning, *_) = (await client.start(KIND, RotateFleetCAArguments(), dry_run=True)).warnings
     assert ("absent" in warning, "active" in warning) == (True, False)
     assert loopback.coordinator.pki.ca_cert_hash == loopback.pin  # earlier join commands still work

@@ -11,7 +11,6 @@ import msgspec
 import pytest
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import Unavailable
 from kubefort.model import document
 from kubefort.model.reports.overview import Overview
@@ -104,7 +103,7 @@ async def test_a_wrong_clock_is_named(site: Loopback, tmp_path: Path, coordinato
         Clock(tmp_path / "b", agent_s).python(*AGENT, tmp_path / "root"),
     ):
         seen = await overview(site, has_reported)
-    assert [each.hosts for each in diagnose(seen) if each.reason == "ClockSkew"] == [("w-1",)]
+    assert [each.hosts for each in seen.findings if each.reason == "ClockSkew"] == [("w-1",)]
 
 
 async def test_doctor_names_the_clock_if_the_whole_site_has_the_same_wrong_time(site: Loopback, tmp_path: Path) -> None:

@@ -35,7 +35,7 @@ from tests.support.coordinator.health import (
     status,
 )
 from tests.support.coordinator.loopback import LONG
-from tests.support.kfctl.fixes import findings
+from tests.support.kfctl.fixes import sent
 
 LOG_LINE = "Error during parsing: Unknown directive 'disable'"
 FLANNEL = """
@@ -227,7 +227,7 @@ def test_everything_that_could_not_be_checked_is_reported(cluster):
         await stub.ReportHealth(ReportHealthRequest(id=order.id, started=True))
 
     def reported(overview):
-        return [(finding.reason, finding.severity, finding.host) for finding in findings(overview)]
+        return [(finding.reason, finding.severity, finding.host) for finding in sent(overview)]
 
     cluster.intercept(lambda _: rest.status(503, "ServiceUnavailable"))
     cluster.host("cp1").answers["health"] = only_acknowledge
@@ -309,6 +309,11 @@ def test_a_failed_drain_is_history_once_kubectl_has_uncordoned_the_node(simulate
     cluster.api.add(budget("web"))
     assert cluster.run("drain", NodeArguments("w1", drain=DrainSettings(timeout_s=10))).status == "failed"
     assert reasons(cluster) == [("OperationFailed", "error", "")]
+    cluster.api.patch("nodes", cluster.node("w1"), {"spec": {"unschedulable": None}})
+    assert reasons(cluster) == [("OperationFailed", "error", "")]
+    assert cluster.operation().status == "failed", "a health check changes nothing"
+    cluster.start_controller("failed-drains")
+    cluster.wait(15)
     for unschedulable in (None, True):  # a later cordon does not bring the failure back
         cluster.api.patch("nodes", cluster.node("w1"), {"spec": {"unschedulable": unschedulable}})
         assert reasons(cluster) == []

@@ -6,13 +6,11 @@ import kubefort
 import pytest
 from kfctl.output import status
 from kubefort.diagnosis import host_rows
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.diagnosis.groups import MAX_GROUPS
-from kubefort.diagnosis.hosts import EXPIRES_SOON_S
 from kubefort.model import document
 from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, NodeStatus
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
-from kubefort.model.reports.health import HostHealth
+from kubefort.model.reports.health import EXPIRES_SOON_S, HostHealth
 from kubefort.model.reports.overview import Overview
 from kubefort_coordinator.core.agents.questions import RemoteChecks
 from kubefort_coordinator.core.state.records.documents import HostRecord
@@ -82,7 +80,7 @@ class Fleet:
             if name not in self.slow:
                 self.checks.answer(name, id, HostHealth(reported.conditions, checks=reported.checks or ()))
 
-    def groups(self):
+    def unchecked(self):
         """Return the overview that needs no check, without hosts."""
         response = self.cluster.call("GetOverview", query=NO_HOSTS)
         return document.decode(response.overview, Overview, "the overview")
@@ -91,7 +89,7 @@ class Fleet:
         began = self.cluster.now
         overview = checked(self.cluster, query, thorough=thorough)
         assert within is None or self.cluster.now - began < within
-        return [(finding.reason, finding.severity, len(finding.hosts)) for finding in diagnose(overview)]
+        return [(finding.reason, finding.severity, len(finding.hosts)) for finding in overview.findings]
 
 
 @pytest.fixture
@@ -127,11 +125,11 @@ def test_the_cost_of_status_does_not_grow_with_the_fleet(large, monkeypatch):
     monkeypatch.setattr(host_rows, "row_of", counted)
     for count in (60, 300):
         large.grow(count)
-        large.groups()
+        large.unchecked()
         del rebuilt[:], large.asked[:]
         overview = checked(large.cluster, SCREEN)
         costs.append((len(large.asked), len(rebuilt), len(document.encode(overview))))
-        assert (diagnose(overview), overview.summary.states) == ((), {"Ready": count})
+        assert (overview.findings, overview.summary.states) == ((), {"Ready": count})
         assert (overview.health.answered, overview.health.max_age) == (21, 70)
     assert costs[0][:2] == costs[1][:2] == (21, 21)
     assert costs[1][2] < 1.05 * costs[0][2]
@@ -147,7 +145,7 @@ def test_the_same_problem_on_many_hosts_is_one_finding_whatever_is_selected(larg
         assert large.found(query, within=1) == expected
     overview = checked(large.cluster, SCREEN)
     assert [host.name for host in overview.hosts] == large.names[10:30]
-    assert len(status.page(overview).splitlines()) < 40
+    assert len(status.page(overview, overview.findings).splitlines()) < 40
 
 
 def test_a_host_stays_unreachable_however_long_the_check_takes(large, monkeypatch):
@@ -231,9 +229,9 @@ def test_a_long_list_arrives_in_pages_and_in_order(large, monkeypatch):
 def test_the_passing_of_time_alone_changes_the_findings(large):
     expiring = CertificateState("kubelet", "kubernetes", "id", 0.0, large.cluster.now + EXPIRES_SOON_S + 600)
     large.report("h-50", certificates=(expiring,))
-    assert large.groups().groups == ()
+    assert large.unchecked().findings == ()
     large.cluster.wait(601)
-    (group,) = large.groups().groups
+    (group,) = large.unchecked().findings
     assert (group.reason, group.hosts) == ("CertificateExpiring", ("h-50",))
 
 
@@ -241,9 +239,9 @@ def test_hosts_cannot_hide_an_error_behind_many_warnings(large):
     for name in large.names[:50]:
         large.report(name, warnings=tuple(Check(f"{name}-{number}", "warning", "odd") for number in range(5)))
     large.report("h-59", conditions=(Condition("kubelet", False),))
-    overview = large.groups()
-    assert len(overview.groups) <= MAX_GROUPS + 2
-    assert [finding.hosts for finding in diagnose(overview) if finding.severity == "error"] == [("h-59",)]
+    overview = large.unchecked()
+    assert len(overview.findings) <= MAX_GROUPS + 2
+    assert [finding.hosts for finding in overview.findings if finding.severity == "error"] == [("h-59",)]
 
 
 def test_a_host_that_was_asked_as_the_time_ran_out_is_not_slow(large, monkeypatch):
@@ -262,3 +260,26 @@ def test_doctor_names_the_hosts_that_it_had_no_time_for_and_continues_with_them(
     large.slow, large.asked = set(), []
     large.found(thorough=True)
     assert large.asked == ["cp1", *large.names[10:], *large.names[1:10]]
+
+
+def test_the_last_check_is_included_on_request_while_it_is_recent(large):
+    def reasons(**fields):
+        answer = large.cluster.call("GetOverview", query=NO_HOSTS, **fields)
+        return [finding.reason for finding in document.decode(answer.overview, Overview, "the overview").findings]
+
+    large.report("h-58", DNS)
+    assert reasons(check_health=True) == reasons(with_last_check=True) == ["DNSTimeout"]
+    assert reasons() == []
+    large.cluster.wait(71)
+    assert reasons(with_last_check=True) == []
+
+
+def test_only_a_few_of_many_hosts_with_a_finding_are_examined_for_each_answer(large, monkeypatch):
+    large.grow(300)
+    for name in large.names[1:]:
+        large.report(name, conditions=(Condition("kubelet", False),))
+    large.unchecked()
+    examined, examine = [], host_rows.hosts.examine
+    monkeypatch.setattr(host_rows.hosts, "examine", lambda host, *more: examined.append(host) or examine(host, *more))
+    assert [len(finding.hosts) for finding in large.unchecked().findings] == [299]
+    assert len(examined) == 11

@@ -4,9 +4,9 @@ import json
 import re
 
 from kfctl.dashboard import source, views
-from kubefort.diagnosis.hosts import EXPIRES_SOON_S
 from kubefort.findings import CATALOGUE
 from kubefort.model.operations.operation import OperationState
+from kubefort.model.reports.health import EXPIRES_SOON_S
 from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.features.metrics import collect

@@ -4,7 +4,6 @@ import pytest
 import yaml
 from kfctl.api import credentials
 from kfctl.api.client import Client
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput, Unavailable
 from kubefort.model.operations.operation import (
     ComponentUpgradeArguments,
@@ -216,7 +215,7 @@ def test_a_plan_is_bounded_and_says_what_it_has_not_checked(cluster):
 def test_doctor_names_what_refuses_pods(cluster, refusal, severity):
     async def examine():
         async with Client(credentials.read(cluster.admin_config)) as client:
-            return diagnose(await client.checked_overview(thorough=True))
+            return (await client.checked_overview(thorough=True)).findings
 
     Webhook(cluster, refusal)
     add(cluster, {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "default"}}, pod("database", "w1"))

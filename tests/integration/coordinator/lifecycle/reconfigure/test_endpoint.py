@@ -3,7 +3,6 @@
 import json
 
 import pytest
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.errors import InvalidInput, Refused
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.model.hosts.status import Check, Facts
@@ -24,6 +23,7 @@ from tests.explore.endpoints import Endpoints
 from tests.explore.simulation import VIP
 from tests.support.coordinator.kinds import PLANNERS
 from tests.support.coordinator.plans import plan, request, succeeds
+from tests.support.kfctl.fixes import findings
 
 FIRST, A, B, NAME = "192.0.2.1", VIP, "192.0.2.101", "api.example"
 
@@ -227,7 +227,7 @@ def test_an_endpoint_on_a_removed_host_is_an_error_until_it_is_changed(without_v
     site, cluster = without_vip, without_vip.cluster
 
     def errors():
-        found = diagnose(fleet_view.without_hosts(cluster.coordinator, ()))
+        found = findings(fleet_view.without_hosts(cluster.coordinator, ()))
         return [finding.severity for finding in found if finding.reason == "EndpointRemoved"]
 
     site.apply(endpoint="192.0.2.2:6443")

@@ -12,7 +12,6 @@ from kubefort.model.operations.etcd_operation import (
     SnapshotArguments,
 )
 from kubefort.model.operations.operation import OperationState, PhaseState
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.lifecycle.backups import snapshots
 from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE, require_snapshot
@@ -20,6 +19,7 @@ from kubefort_coordinator.lifecycle.etcd_repair import decision as etcd_repair
 from kubefort_coordinator.lifecycle.restore import etcd as restore
 from msgspec.structs import replace
 
+from tests.explore import callers
 from tests.explore.host import SILENCE_S, Host
 from tests.explore.restores import enrol_with_empty_disk, lose_hosts
 
@@ -157,7 +157,7 @@ def test_a_snapshot_whose_file_is_gone_is_restored_after_its_import(cluster, tmp
     """A restored coordinator has the records of its snapshots, but not their files."""
 
     def listed():
-        return [(one.name, one.verified > 0) for one in Overviews(coordinator, cluster.runner).overview().snapshots]
+        return [(one.name, one.verified > 0) for one in callers.overview(cluster).snapshots]
 
     lose_majority(cluster)
     coordinator = cluster.coordinator

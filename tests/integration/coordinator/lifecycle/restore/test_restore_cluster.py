@@ -59,7 +59,7 @@ from tests.explore.restores import (
 from tests.explore.simulation import VIP
 from tests.explore.templates import NEW, OLD
 from tests.support.coordinator.kinds import OPERATION_TYPES
-from tests.support.kfctl.fixes import findings
+from tests.support.kfctl.fixes import sent
 from tests.support.servers import s3
 
 CONTROL_PLANES = ("cp1", "cp2", "cp3")
@@ -170,7 +170,7 @@ def test_the_operators_of_a_restored_cluster_wait_for_root(cluster):
 
     def advice():
         overview = document.decode(cluster.call("GetOverview", alice).overview, Overview, "")
-        return [(one.reason, one.severity) for one in findings(overview) if one.reason.endswith("NotConfirmed")]
+        return [(one.reason, one.severity) for one in sent(overview) if one.reason.endswith("NotConfirmed")]
 
     alice, mallory = (cluster.add_operator(name, "admin") for name in ("alice", "mallory"))
     back_up(cluster)

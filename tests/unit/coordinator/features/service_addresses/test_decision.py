@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 from kfctl.output import vip
-from kubefort.diagnosis.cluster import diagnose, healthy
 from kubefort.errors import InvalidInput
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.operations.operation import (
@@ -16,13 +15,12 @@ from kubefort.model.operations.operation import (
     ServicePoolArguments,
     VipRotateKeyArguments,
 )
+from kubefort.model.reports.health import healthy
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import VirtualIP
-from kubefort_coordinator.core.api.overview import Overviews
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import key_names
 from kubefort_coordinator.core.engine.phase import DONE
-from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.service_addresses import holders, keys, pool
 from kubefort_coordinator.features.service_addresses.client import (
@@ -39,6 +37,7 @@ from kubefort_coordinator.lifecycle.rollout.evict import Eviction
 from kubefort_coordinator.registry import with_features
 from msgspec.structs import replace
 
+from tests.support.coordinator.health import overview_of
 from tests.support.coordinator.kinds import OPERATION_TYPES
 from tests.support.coordinator.services import NODES, POOL, candidates, case, report, set_pool, with_pool
 
@@ -53,7 +52,7 @@ def run_pass(coordinator: Coordinator, later: float = 0.0) -> None:
 
 
 def overview(coordinator: Coordinator) -> Overview:
-    return Overviews(coordinator, Runner(coordinator, OPERATION_TYPES)).overview()
+    return overview_of(coordinator)
 
 
 @pytest.fixture
@@ -266,7 +265,7 @@ def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Co
 async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, Any], reason: str) -> None:
     report(coordinator, name, **fields)
     seen = overview(coordinator)
-    found = [each.reason for each in diagnose(seen) if each.reason.startswith("Address")]
+    found = [each.reason for each in seen.findings if each.reason.startswith("Address")]
     assert found == ([reason] if reason else [])
     assert healthy(seen.service_problems) == (not reason)
     services = vip.document(seen)["services"]

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from kfctl.actions.diagnostics import support_bundle
 from kfctl.api.client import Client
-from kubefort.diagnosis.host_rows import queried
 from kubefort.model import document
 from kubefort.model.hosts import support
 from kubefort.model.hosts.log import LogLine, LogQuery
@@ -28,6 +27,7 @@ from msgspec.structs import replace
 from tests.support import planted
 from tests.support.kfctl import calls
 from tests.support.kfctl.logs import log_of
+from tests.support.kfctl.overviews import queried
 
 
 def worker(name: str) -> HostOverview:
