@@ -8,7 +8,6 @@ import contextlib
 from collections.abc import Iterator, Mapping
 
 import kubefort
-from kubefort.diagnosis.cluster import on_one_host
 from kubefort.kubeadm.addresses import API_PORT, split_endpoint
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.coordinators import MIN_CONTROL_PLANES, notice
@@ -49,6 +48,13 @@ def blocker(coordinator: Coordinator) -> str | None:
         if host.self_upgrade is not None or coordinator.sessions.version_of(host.name) != kubefort.__version__:
             return f"{host.name} to run Kubefort {kubefort.__version__}"
     return None
+
+
+def on_one_host(cluster: Cluster, control_planes: Mapping[str, str]) -> str | None:
+    """Return a warning if the API endpoint is the address of a control-plane host (address → name), or else None."""
+    endpoint_address = cluster.endpoint.rpartition(":")[0].strip("[]")
+    name = control_planes.get(endpoint_address)
+    return f"the cluster depends on {name}, because its address is the API endpoint" if name else None
 
 
 def warnings(cluster: Cluster, planes: Mapping[str, str]) -> Iterator[str]:

@@ -1,1 +1,1 @@
-"""The one judgement of cluster health, which `status`, `doctor`, the dashboard and the metrics present. No I/O."""
+"""The few judgements that kfctl shares with the coordinator, which makes all others."""

@@ -3,8 +3,8 @@
 from typing import Any
 
 import pytest
-from kubefort.diagnosis import hosts
 from kubefort_coordinator.lifecycle.backups import schedule, snapshots
+from kubefort_coordinator.lifecycle.health.diagnosis import hosts
 from kubefort_coordinator.lifecycle.replication.etcd_store import EtcdStore
 from kubefort_coordinator.lifecycle.rollout import drain
 

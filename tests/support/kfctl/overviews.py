@@ -4,13 +4,13 @@ from typing import Any
 
 import msgspec
 from kfctl.output.status import page
-from kubefort.diagnosis import host_rows
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.model.hosts.status import Condition, Facts, NodeStatus
 from kubefort.model.operations.operation import OperationState, OperationStatus, PhaseState
 from kubefort.model.reports.fleet import ALL_HOSTS, HostQuery
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster, Role, VirtualIP
+from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
+from kubefort_coordinator.lifecycle.health.diagnosis.cluster import diagnose
 
 
 def operation(

@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from kubefort.diagnosis.groups import EXAMPLES, MAX_MESSAGES
 from kubefort.findings import (
     CATALOGUE,
     CONTAINERD_DAMAGED,
@@ -21,6 +20,7 @@ from kubefort.model.hosts.status import Check, Condition, Pending
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.reports.health import Finding
+from kubefort_coordinator.lifecycle.health.diagnosis.groups import EXAMPLES, MAX_MESSAGES
 from kubefort_coordinator.lifecycle.health.hosts import failed_checks
 from msgspec.structs import replace
 

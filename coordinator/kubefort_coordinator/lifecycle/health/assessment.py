@@ -3,8 +3,6 @@
 from collections.abc import Iterable
 
 import kubefort
-from kubefort.diagnosis import host_rows
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.reports.fleet import NO_HOSTS
 from kubefort.model.reports.health import ClusterHealth, Finding
@@ -17,6 +15,8 @@ from kubefort_coordinator.core.engine import controller
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle.health.cluster import Background
 from kubefort_coordinator.lifecycle.health.connectivity import reporting
+from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
+from kubefort_coordinator.lifecycle.health.diagnosis.cluster import diagnose
 
 
 class Assessment:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 
 from kubefort import findings
-from kubefort.diagnosis import host_rows
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports import fleet, health
 from kubefort.model.reports.health import ClusterHealth, Finding, HostHealth
@@ -21,6 +20,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util.background import Latest
 from kubefort_coordinator.lifecycle.health import cluster, hosts, network_policies
+from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
 from kubefort_coordinator.lifecycle.health.hosts import AnswerTimeouts
 
 LIVE_WORKERS = 20

@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kubefort import findings
-from kubefort.diagnosis.groups import each_cause
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports import fixes, health
 from kubefort.model.reports.fixes import Fixes
@@ -19,6 +18,7 @@ from kubefort.model.text import format_names, one_line
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.core.util.fan_out import fan_out
+from kubefort_coordinator.lifecycle.health.diagnosis.groups import each_cause
 
 SILENT_ERROR_S = 10.0
 """An agent that has not even acknowledged a check for this long is not just slow. Its stream ends after 15 s."""

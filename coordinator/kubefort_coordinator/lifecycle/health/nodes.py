@@ -5,7 +5,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kubefort import findings
-from kubefort.diagnosis.groups import each_cause
 from kubefort.model.document import Object
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes, argument
@@ -20,6 +19,7 @@ from kubefort_coordinator.core.clients.kubernetes.client import (
     lacks_plugin,
     readiness,
 )
+from kubefort_coordinator.lifecycle.health.diagnosis.groups import each_cause
 from kubefort_coordinator.lifecycle.health.network import plugin_missing
 from kubefort_coordinator.lifecycle.hosts.node_labels import is_role_taint
 

@@ -9,8 +9,6 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from kubefort.diagnosis import host_rows
-from kubefort.diagnosis.cluster import diagnose
 from kubefort.model import document
 from kubefort.model.access import includes
 from kubefort.model.operations.phases import summarized
@@ -23,7 +21,7 @@ from kubefort.v1 import control_pb2 as wire
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.api.authorization import CALLER, role_of
-from kubefort_coordinator.core.api.fleet_view import FleetView, without_hosts
+from kubefort_coordinator.core.api.fleet_view import without_hosts
 from kubefort_coordinator.core.api.requests import decode_request
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import controller
@@ -34,6 +32,9 @@ from kubefort_coordinator.lifecycle.health.checker import LIVE_WORKERS, Checker
 from kubefort_coordinator.lifecycle.health.cluster import with_edits
 from kubefort_coordinator.lifecycle.health.connectivity import check as connectivity
 from kubefort_coordinator.lifecycle.health.connectivity import reporting
+from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
+from kubefort_coordinator.lifecycle.health.diagnosis.cluster import diagnose
+from kubefort_coordinator.lifecycle.health.row_cache import RowCache
 
 PAGE_BYTES = 1 << 20
 """The hosts of one response. The caller asks for the remaining ones by name."""
@@ -51,7 +52,7 @@ class Overviews:
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         self._coordinator = coordinator
         self._runner = runner
-        self._view = FleetView(coordinator)
+        self._rows = RowCache(coordinator)
         self._last_check: ClusterHealth | None = None
         self._last_check_at = -math.inf
         self._checker = Checker(coordinator)
@@ -75,7 +76,7 @@ class Overviews:
                 return response
 
     def _is_any_reconnecting(self) -> bool:
-        return any(self._coordinator.sessions.is_reconnecting(row.name) for row in self._view.rows())
+        return any(self._coordinator.sessions.is_reconnecting(row.name) for row in self._rows.rows())
 
     async def _get(self, request: wire.GetOverviewRequest, query: fleet.HostQuery) -> wire.GetOverviewResponse:
         """Build one response: run the requested health checks, and meanwhile probe the disconnected hosts.
@@ -85,7 +86,7 @@ class Overviews:
         probe.
         """
         may_start_pods = includes(role_of(CALLER.get(), self._coordinator.records), "operator")
-        rows = self._view.rows()
+        rows = self._rows.rows()
         probe = self._start_reachability_probe(rows)
         answers: dict[str, HostHealth] = {}
         health = None
@@ -98,7 +99,7 @@ class Overviews:
             await asyncio.wait({probe}, timeout=None if waits_for_probe else PROBE_WAIT_S)
         # The hosts may have changed during those waits.
         if request.check_health or probe is not None:
-            rows = self._view.rows(answers)
+            rows = self._rows.rows(answers)
         if health is not None:
             health = self._checker.with_reconnected(health, rows, answers)
             if not request.thorough:
@@ -109,7 +110,7 @@ class Overviews:
         unreachable = self._unreachable_hosts(probe)
 
         def describe_host(name: str) -> HostOverview:
-            host = self._view.host(name, answers.get(name))
+            host = self._rows.host(name, answers.get(name))
             if name in unreachable and not host.connected:
                 return replace(host, unreachable=True)
             return host

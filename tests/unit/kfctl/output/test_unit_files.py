@@ -1,8 +1,8 @@
 """What `kfctl doctor` says about a unit that fails with a file from `files`."""
 
 from kubefort import findings
-from kubefort.diagnosis.hosts import examine
 from kubefort.model.hosts.status import Condition
+from kubefort_coordinator.lifecycle.health.diagnosis.hosts import examine
 from msgspec.structs import replace
 
 from tests.support.kfctl.overviews import host, overview

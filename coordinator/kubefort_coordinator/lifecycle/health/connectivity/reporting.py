@@ -3,7 +3,6 @@
 from collections.abc import Mapping
 
 from kubefort import findings
-from kubefort.diagnosis.groups import each_cause
 from kubefort.model.hosts.connectivity import Step
 from kubefort.model.reports import fixes
 from kubefort.model.reports.health import Finding
@@ -11,6 +10,7 @@ from kubefort.model.text import duration, format_names
 
 from kubefort_coordinator.core.agents.connectivity_results import FailedStep, NodeCheckResult
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.lifecycle.health.diagnosis.groups import each_cause
 
 RECENT_S = 30.0
 """An older result says how old it is."""

@@ -5,8 +5,6 @@ import asyncio
 import kubefort
 import pytest
 from kfctl.output import status
-from kubefort.diagnosis import host_rows
-from kubefort.diagnosis.groups import MAX_GROUPS
 from kubefort.model import document
 from kubefort.model.hosts.status import CertificateState, Check, Condition, Facts, NodeStatus
 from kubefort.model.reports.fleet import NO_HOSTS, HostQuery
@@ -18,6 +16,8 @@ from kubefort_coordinator.core.util.notifier import Notifier
 from kubefort_coordinator.lifecycle.health import cluster as api_checks
 from kubefort_coordinator.lifecycle.health import hosts
 from kubefort_coordinator.lifecycle.health import overview as checked_overviews
+from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
+from kubefort_coordinator.lifecycle.health.diagnosis.groups import MAX_GROUPS
 from msgspec.structs import replace
 
 from tests.explore.orders import no_answer

@@ -3,9 +3,9 @@
 import itertools
 
 import pytest
-from kubefort.diagnosis.causes import CAUSES
 from kubefort.model.hosts.connectivity import ConnectivityAnswer, ConnectivityTarget, Failure
 from kubefort_coordinator.lifecycle.health.connectivity.verdict import ConnectivityEvidence, blamed, judge
+from kubefort_coordinator.lifecycle.health.diagnosis.causes import CAUSES
 
 
 def ring(size: int) -> list[tuple[str, str]]:

@@ -2,14 +2,13 @@
 
 from collections.abc import Iterator
 
-from msgspec.structs import replace
-
 from kubefort import findings
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, HostPower, Overview
 from kubefort.model.text import duration
+from msgspec.structs import replace
 
 _EXPECTED_REFUSALS = ("SwitchedOff", "HeldOff", "Rebooting", "Revoked")
 """Refusals to fence that only repeat why the host is away."""

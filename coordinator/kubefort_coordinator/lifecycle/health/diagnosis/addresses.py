@@ -3,13 +3,14 @@
 from collections.abc import Iterator
 
 from kubefort import findings
-from kubefort.diagnosis.groups import EXAMPLES
 from kubefort.kubeadm.addresses import is_host_address, network_of
 from kubefort.model.hosts.status import Facts
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
+
+from kubefort_coordinator.lifecycle.health.diagnosis.groups import EXAMPLES
 
 _SET = ("address", "set")
 

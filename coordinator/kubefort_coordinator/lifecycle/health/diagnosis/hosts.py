@@ -4,11 +4,7 @@ import math
 import time
 from collections.abc import Iterator
 
-from msgspec.structs import replace
-
 from kubefort import findings
-from kubefort.diagnosis import addresses, bgp, power
-from kubefort.diagnosis.causes import DOWN
 from kubefort.diagnosis.on_host import missing_data, unhealthy
 from kubefort.kubeadm.names import unit_name
 from kubefort.model.hosts import reasons
@@ -19,6 +15,10 @@ from kubefort.model.reports.health import EXPIRES_SOON_S, MAX_CLOCK_SKEW_S, Find
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.host_files import unit_of
 from kubefort.model.text import duration, quoted
+from msgspec.structs import replace
+
+from kubefort_coordinator.lifecycle.health.diagnosis import addresses, bgp, power
+from kubefort_coordinator.lifecycle.health.diagnosis.causes import DOWN
 
 DELIVERY_S = 60.0
 """How long a host may take to report that it has received a new spec."""

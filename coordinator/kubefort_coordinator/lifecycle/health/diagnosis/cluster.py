@@ -1,13 +1,8 @@
 """Judge the cluster from the coordinator's overview. `_problems` lists all checks, in the order of their findings."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-
-from msgspec.structs import replace
+from collections.abc import Callable, Iterator, Sequence
 
 from kubefort import findings
-from kubefort.diagnosis import backups, groups, hosts, operations, power, quorum, releases, virtual_ip
-from kubefort.diagnosis.causes import DOWN, without_symptoms
-from kubefort.diagnosis.host_rows import Row
 from kubefort.kubeadm.addresses import split_endpoint
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix
@@ -15,6 +10,21 @@ from kubefort.model.reports.health import FLEET_CA_WARNING_S, Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster
 from kubefort.model.text import duration
+from msgspec.structs import replace
+
+from kubefort_coordinator.core.coordinators import on_one_host
+from kubefort_coordinator.lifecycle.health.diagnosis import (
+    backups,
+    groups,
+    hosts,
+    operations,
+    power,
+    quorum,
+    releases,
+    virtual_ip,
+)
+from kubefort_coordinator.lifecycle.health.diagnosis.causes import DOWN, without_symptoms
+from kubefort_coordinator.lifecycle.health.diagnosis.host_rows import Row
 
 MAX_CURRENT_HOSTS = 500
 """The most workers whose findings one answer brings up to date. The others keep those of their rows."""
@@ -196,13 +206,6 @@ def _check_single_endpoint(overview: Overview) -> Iterator[Finding]:
     if has_one_control_plane:
         todo.append(fixes.by_hand("until there are three", "kfctl", "token", "create", "--role", "control-plane"))
     yield findings.ENDPOINT_ON_ONE_HOST.report(message, detail, fixes=tuple(todo))
-
-
-def on_one_host(cluster: Cluster, control_planes: Mapping[str, str]) -> str | None:
-    """Return a warning if the API endpoint is the address of a control-plane host (address → name), or else None."""
-    endpoint_address = cluster.endpoint.rpartition(":")[0].strip("[]")
-    name = control_planes.get(endpoint_address)
-    return f"the cluster depends on {name}, because its address is the API endpoint" if name else None
 
 
 def _check_single_coordinator(overview: Overview) -> Iterator[Finding]:

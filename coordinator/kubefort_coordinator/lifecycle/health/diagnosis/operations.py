@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Sequence
 
 from kubefort import findings
-from kubefort.diagnosis import groups
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.phases import GATE
 from kubefort.model.operations.reboot import suspends_schedule
@@ -12,6 +11,8 @@ from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
 from kubefort.model.text import QUOTATION, duration
+
+from kubefort_coordinator.lifecycle.health.diagnosis import groups
 
 MAX_FAILED = 5
 """This many failed operations get a finding each. Older ones are only counted."""

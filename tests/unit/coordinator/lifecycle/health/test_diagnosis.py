@@ -1,7 +1,6 @@
 import msgspec
 import pytest
 from kfctl.dashboard import rows
-from kubefort.diagnosis.host_rows import host_state
 from kubefort.diagnosis.on_host import unhealthy
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.disks import MissingData
@@ -10,6 +9,7 @@ from kubefort.model.reports import fixes
 from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import BackupOverview, Overview, SnapshotOverview
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots
+from kubefort_coordinator.lifecycle.health.diagnosis.host_rows import host_state
 
 from tests.support.kfctl.fixes import findings
 from tests.support.kfctl.overviews import host, operation, overview, status_page

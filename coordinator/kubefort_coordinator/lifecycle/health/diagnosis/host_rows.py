@@ -4,10 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from kubefort import findings
-from kubefort.diagnosis import hosts
 from kubefort.model import document
 from kubefort.model.hosts.status import Check
 from kubefort.model.reports import selector
@@ -15,6 +12,9 @@ from kubefort.model.reports.fleet import STATES, HostQuery
 from kubefort.model.reports.health import ClusterHealth, Finding
 from kubefort.model.reports.overview import CertificateExpiry, FleetSummary, HostOverview, HostState, Overview
 from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
+from msgspec.structs import replace
+
+from kubefort_coordinator.lifecycle.health.diagnosis import hosts
 
 _STATE_RANKS = {state: rank for rank, state in enumerate(STATES)}
 _STATES_THAT_A_CHECK_OVERRIDES = ("Ready", "Unknown")

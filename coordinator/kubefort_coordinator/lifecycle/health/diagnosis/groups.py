@@ -3,14 +3,13 @@
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from kubefort import findings
 from kubefort.model import document
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.text import join_nonempty
+from msgspec.structs import replace
 
 EXAMPLES = 3
 """A finding about many hosts names this many. No more hosts than this are reported one by one."""

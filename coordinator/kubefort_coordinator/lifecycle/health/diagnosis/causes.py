@@ -3,12 +3,11 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from kubefort import findings
 from kubefort.findings import FindingType
 from kubefort.model.reports.health import Finding
 from kubefort.model.text import join_nonempty
+from msgspec.structs import replace
 
 DOWN = (findings.HOST_UNREACHABLE.id, findings.HOST_OFF.id, findings.HOST_FENCED.id, findings.HOST_HELD_OFF.id)
 """The reasons which say that a host is down, and not only its agent."""

@@ -1,0 +1,1 @@
+"""Pure functions from what the coordinator knows to findings. `cluster` is the entry."""
