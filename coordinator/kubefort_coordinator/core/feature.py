@@ -12,7 +12,7 @@ from typing import Any
 from kubefort.model.document import Document
 from kubefort.model.operations.operation import Loss
 from kubefort.model.reports.health import Finding
-from kubefort.model.reports.overview import Overview
+from kubefort.model.reports.overview import HostOverview, Overview
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
@@ -66,12 +66,16 @@ class Feature:
         """Follow what has happened. Writes are part of the caller's transaction, if it has one."""
 
     def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
-        """Return the overview with the feature's own fields."""
+        """Return the overview with the feature's own fields, and with its findings about the cluster in `findings`."""
         return overview
 
     def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
         """Return host name → the feature's own fields of HostOverview, for the hosts that have any."""
         return {}
+
+    def examine_host(self, host: HostOverview, now: float, problems: Sequence[Finding]) -> Sequence[Finding]:
+        """Return the findings about a host, with the feature's own. They are cached until the host changes."""
+        return problems
 
     def describe_bundles(self, coordinator: Coordinator) -> Mapping[str, Sequence[str]]:
         """Return a bundle's version → why the bundle is kept, for `kfctl bundle list`."""

@@ -6,6 +6,7 @@ from typing import Any
 from kubefort.config.validation import check_host_name
 from kubefort.model import document
 from kubefort.model.reports.health import Finding
+from kubefort.model.reports.overview import HostOverview
 from kubefort.v1 import control_pb2 as wire
 
 from kubefort_coordinator.core import hooks
@@ -14,6 +15,7 @@ from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power import (
+    absence,
     announcements,
     controller,
     fence,
@@ -69,6 +71,9 @@ class Power(Feature):
             if power is not None:
                 descriptions[host.name] = {"power": power}
         return descriptions
+
+    def examine_host(self, host: HostOverview, now: float, problems: Sequence[Finding]) -> Sequence[Finding]:
+        return absence.examine(host, now, problems)
 
     async def findings(self, coordinator: Coordinator, hosts: Collection[str]) -> Sequence[Finding]:
         return await coordinator.memory(view.BmcCheck).problems(coordinator, hosts)

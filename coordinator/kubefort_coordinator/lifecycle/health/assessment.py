@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.api import fleet_view
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine import controller
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle.health.cluster import Background
 from kubefort_coordinator.lifecycle.health.connectivity import reporting
@@ -24,6 +25,7 @@ class Assessment:
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
+        self._features = installed_features(coordinator)
         self._hosts: dict[str, HostOverview] = {}
         self._rows: list[host_rows.Row] = []
 
@@ -33,7 +35,7 @@ class Assessment:
         cluster = coordinator.records.cluster()
         generation = coordinator.publisher.generation(record.name) if cluster else 0
         host = fleet_view.describe(coordinator, cluster, record, now, generation=generation, modes={})
-        row = host_rows.row_of(host, now, kubefort.__version__)
+        row = host_rows.row_of(host, now, kubefort.__version__, self._features)
         self._hosts[host.name] = host
         self._rows.append(row)
         return replace(host, state=row.state), row.findings
@@ -42,7 +44,8 @@ class Assessment:
         """Return an overview that describes only the control-plane hosts, and all findings, including the advice."""
         overview = fleet_view.without_hosts(self._coordinator, operations)
         overview, _ = host_rows.with_hosts(overview, self._rows, NO_HOSTS, self._hosts.__getitem__)
-        overview = diagnose(replace(overview, health=self._background_health()), self._rows, self._hosts.__getitem__)
+        overview = replace(overview, health=self._background_health())
+        overview = diagnose(overview, self._rows, self._hosts.__getitem__, self._features)
         return overview, (*(overview.findings or ()), *overview.advice)
 
     def _background_health(self) -> ClusterHealth:

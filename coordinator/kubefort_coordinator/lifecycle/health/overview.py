@@ -117,7 +117,7 @@ class Overviews:
 
         overview = replace(without_hosts(self._coordinator, map(summarized, self._runner.states())), health=health)
         overview, remaining = host_rows.with_hosts(overview, rows, query, describe_host, PAGE_BYTES)
-        overview = diagnose(overview, rows, describe_host)
+        overview = diagnose(overview, rows, describe_host, installed_features(self._coordinator))
         return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
 
     async def _check_health(

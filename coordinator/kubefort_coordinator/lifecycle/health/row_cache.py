@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from kubefort_coordinator.core.api.fleet_view import describe, fields_of_features
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
+from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
 from kubefort_coordinator.lifecycle.health.diagnosis.hosts import next_change
@@ -106,7 +107,7 @@ class RowCache:
 
     def _build_row(self, host: HostOverview, now: float) -> host_rows.Row:
         """Return a host's row. Rows with equal traits share one object, to save memory."""
-        row = host_rows.row_of(host, now, kubefort.__version__)
+        row = host_rows.row_of(host, now, kubefort.__version__, installed_features(self._coordinator))
         return row._replace(traits=self._shared_traits.setdefault(row.traits, row.traits))
 
     def _describe(self, host: HostRecord, now: float, generation: int) -> HostOverview:

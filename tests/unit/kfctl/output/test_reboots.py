@@ -7,6 +7,7 @@ from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.operation import OperationState, OperationStatus
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings.cluster import Cluster, RebootSchedule
+from kubefort_coordinator.features.reboot.problems import of_cluster
 from msgspec.structs import replace
 
 from tests.support.kfctl.fixes import findings
@@ -40,7 +41,17 @@ def test_nodes_shows_the_kernel_the_uptime_and_a_required_reboot() -> None:
     ],
 )
 def test_doctor_reports_the_reboots_that_will_not_happen_unattended(seen: Overview, reasons: list[str]) -> None:
+    required = {} if seen.hosts[0].reboot_unresolved else {"w1": ("a newer kernel",)}
+    seen = replace(seen, findings=tuple(of_cluster(seen, required)))
     assert [each.reason for each in findings(seen)] == reasons
+
+
+def test_status_names_the_hosts_that_require_a_reboot(simulate):
+    simulated = simulate(1, 2)
+    simulated.host("w2").reboot_required = ("a newer kernel",)
+    simulated.wait(15)
+    (finding,) = (each for each in simulated.json("status")["findings"] if each["reason"] == "RebootRequired")
+    assert (finding["hosts"], finding["detail"]) == (["w2"], "w2: a newer kernel")
 
 
 def test_an_invalid_schedule_is_rejected() -> None:

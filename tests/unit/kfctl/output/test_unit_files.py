@@ -20,7 +20,7 @@ def test_only_the_component_with_the_drop_in_gets_the_advice_to_remove_it() -> N
     )
     worker = replace(worker, status=status)
     advised = set()
-    for finding in examine(worker, overview(worker, vip=False)):
+    for finding in examine(worker, overview(worker, vip=False), ()):
         if any(DROP_IN in fix.description and fix.arguments[:2] == ("kfctl", "apply") for fix in finding.fixes):
             advised.add(finding.subject)
     assert advised == {"containerd", findings.UNIT_FILE_FAILING.id}

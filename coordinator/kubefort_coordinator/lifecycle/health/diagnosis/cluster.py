@@ -13,12 +13,13 @@ from kubefort.model.text import duration
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.coordinators import on_one_host
+from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.lifecycle.health.diagnosis import (
     backups,
     groups,
     hosts,
+    left_out,
     operations,
-    power,
     quorum,
     releases,
     virtual_ip,
@@ -40,7 +41,9 @@ _OPERATIONS_THAT_RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
 """While one of these runs, a single coordinator with a local store is expected."""
 
 
-def diagnose(overview: Overview, rows: Sequence[Row], describe: Callable[[str], HostOverview]) -> Overview:
+def diagnose(
+    overview: Overview, rows: Sequence[Row], describe: Callable[[str], HostOverview], features: Sequence[Feature]
+) -> Overview:
     """Return the overview with its findings and advice. They do not depend on the hosts that it lists.
 
     `rows` are those of all hosts, and `describe` returns the host with a given name.
@@ -49,17 +52,15 @@ def diagnose(overview: Overview, rows: Sequence[Row], describe: Callable[[str], 
     current = {host.name: host for host in evidence.hosts}
     host_findings: list[Finding] = []
     for row in rows:
-        host_findings += hosts.examine(current[row.name], evidence) if row.name in current else row.findings
+        host_findings += hosts.examine(current[row.name], evidence, features) if row.name in current else row.findings
     if overview.running:
         host_findings = [finding for finding in host_findings if finding.reason not in _EXPECTED_DURING_OPERATIONS]
-    reboots = [finding for finding in host_findings if finding.reason == findings.REBOOT_REQUIRED.id]
-    host_findings = [finding for finding in host_findings if finding.reason != findings.REBOOT_REQUIRED.id]
     about_hosts = groups.merged(host_findings, control_planes={row.name for row in rows if row.is_control_plane})
 
-    problems = without_symptoms(_problems(evidence, about_hosts, reboots))
+    problems = without_symptoms(_problems(evidence, about_hosts))
     return replace(
         overview,
-        findings=tuple(power.without_unsafe_power_on(finding, evidence) for finding in problems),
+        findings=tuple(left_out.without_unsafe_power_on(finding, evidence) for finding in problems),
         advice=(*_check_single_endpoint(evidence), *_check_single_coordinator(evidence), *releases.problems(evidence)),
         groups=tuple(replace(finding, message="", detail="", fixes=(), variant="") for finding in about_hosts),
     )
@@ -77,7 +78,7 @@ def _hosts_in_evidence(rows: Sequence[Row], describe: Callable[[str], HostOvervi
     return (*described.values(), *map(describe, owners[:MAX_CURRENT_HOSTS]))
 
 
-def _problems(overview: Overview, about_hosts: list[Finding], reboots: Sequence[Finding]) -> list[Finding]:
+def _problems(overview: Overview, about_hosts: list[Finding]) -> list[Finding]:
     """Return all findings: hosts that are down first, and causes before the operations that they stop."""
     from_health_check = overview.health.problems if overview.health else ()
     if any(finding.reason == findings.KEY_ROTATION_UNFINISHED.id for finding in from_health_check):
@@ -102,7 +103,7 @@ def _problems(overview: Overview, about_hosts: list[Finding], reboots: Sequence[
     problems += virtual_ip.problems(overview)
     problems += backups.problems(overview)
     problems += operations.unfinished(overview)
-    problems += operations.reboots(overview, reboots)
+    problems += overview.findings or ()  # those of the features
     problems += _check_fleet_ca(overview)
     problems += _check_control_plane_count(overview)
     return problems

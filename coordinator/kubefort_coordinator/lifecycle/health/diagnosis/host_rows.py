@@ -14,6 +14,7 @@ from kubefort.model.reports.overview import CertificateExpiry, FleetSummary, Hos
 from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
 from msgspec.structs import replace
 
+from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.lifecycle.health.diagnosis import hosts
 
 _STATE_RANKS = {state: rank for rank, state in enumerate(STATES)}
@@ -73,7 +74,7 @@ def host_state(host: HostOverview, now: float) -> HostState:
     return "Ready" if host.status.healthy else "Unknown"
 
 
-def row_of(host: HostOverview, now: float, version: str) -> Row:
+def row_of(host: HostOverview, now: float, version: str, features: Sequence[Feature]) -> Row:
     """Reduce a host to its row. `version` is the coordinator's."""
     status = host.status
     return Row(
@@ -84,7 +85,7 @@ def row_of(host: HostOverview, now: float, version: str) -> Row:
         labels=host.labels,
         expiry=_first_certificate_to_expire(host),
         machine_id=status.facts.machine_id if status else None,
-        findings=tuple(hosts.examine(host, Overview(version, now))),
+        findings=tuple(hosts.examine(host, Overview(version, now), features)),
         checks=status.checks if status and host.connected else None,
     )
 

@@ -2,7 +2,7 @@
 
 import math
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from kubefort import findings
 from kubefort.diagnosis.on_host import missing_data, unhealthy
@@ -17,7 +17,8 @@ from kubefort.model.settings.host_files import unit_of
 from kubefort.model.text import duration, quoted
 from msgspec.structs import replace
 
-from kubefort_coordinator.lifecycle.health.diagnosis import addresses, bgp, power
+from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.lifecycle.health.diagnosis import addresses, bgp
 from kubefort_coordinator.lifecycle.health.diagnosis.causes import DOWN
 
 DELIVERY_S = 60.0
@@ -26,22 +27,24 @@ _PENDING_CHANGES_SHOWN = 3
 _END_OF_YEAR_9999 = 253402300799.0
 
 
-def examine(host: HostOverview, overview: Overview) -> Iterator[Finding]:
-    """Yield the findings about a host.
+def examine(host: HostOverview, overview: Overview, features: Sequence[Feature]) -> list[Finding]:
+    """Return the findings about a host.
 
     Which findings it has must depend only on the host and on the overview's time and version, because they are cached
     with no more than that. The rest of the overview can refine the details and the fixes.
     """
     if host.contested:
         detail = f"{host.contested}; the key was stolen or the host was cloned, so its reports are ignored"
-        yield findings.IDENTITY_CONTESTED.report(detail=detail, hosts=(host.name,))
-        return
-    for finding in _check_connection(host, overview):
-        yield _with_removal_fix(finding, overview)
+        return [findings.IDENTITY_CONTESTED.report(detail=detail, hosts=(host.name,))]
+    own = list(_check_connection(host, overview))
     if host.status is not None:
-        yield from _check_status(host, host.status, overview)
+        own += _check_status(host, host.status, overview)
     elif host.connected:
-        yield findings.NO_STATUS.report(hosts=(host.name,))
+        own.append(findings.NO_STATUS.report(hosts=(host.name,)))
+    problems: Sequence[Finding] = own
+    for feature in features:
+        problems = feature.examine_host(host, overview.time, problems)
+    return [_with_removal_fix(finding, overview) for finding in problems]
 
 
 def _check_status(host: HostOverview, status: NodeStatus, overview: Overview) -> Iterator[Finding]:
@@ -61,7 +64,6 @@ def _check_status(host: HostOverview, status: NodeStatus, overview: Overview) ->
         yield from bgp.examine(host.name, status)
     yield from _check_convergence(host, status, overview.time)
     yield from _check_version(host.name, status.version, overview.version)
-    yield from _check_reboot(host, status)
 
 
 def next_change(host: HostOverview, now: float) -> float:
@@ -75,7 +77,7 @@ def next_change(host: HostOverview, now: float) -> float:
 
 
 def _check_connection(host: HostOverview, overview: Overview) -> Iterator[Finding]:
-    """Report why the agent is rejected or not connected, and the state of the host's fencing."""
+    """Report why the agent is rejected or not connected."""
     if host.refusal:
         todo = fixes.hinted(host.refused_hint) or findings.HOST_REFUSED.fixes_for(host.name)
         yield findings.HOST_REFUSED.report(detail=host.refusal, fixes=todo, hosts=(host.name,), variant=host.refusal)
@@ -84,19 +86,16 @@ def _check_connection(host: HostOverview, overview: Overview) -> Iterator[Findin
         message = f"the agent's client certificate {state}"
         yield findings.IDENTITY_INVALID.report(message, hosts=(host.name,), subject=host.identity)
     elif not host.connected:
-        yield power.explain_absence(host, overview.time) or _disconnected(host, overview)
-    yield from power.check_fencing(host, overview.time)
+        yield _disconnected(host, overview)
 
 
 def _disconnected(host: HostOverview, overview: Overview) -> Finding:
-    """Return the finding for an agent that is not connected, if the host's power does not explain that."""
+    """Return the finding for an agent that is not connected."""
     name = host.name
     if host.last_seen:
         evidence = [f"last seen {duration(overview.time - host.last_seen)} ago"]
     else:
         evidence = ["not seen since the coordinator started"]
-    if host.power:
-        evidence += power.evidence(host.power, overview.time)
 
     reconnect: Fixes = ()
     if overview.moved and not host.last_seen:
@@ -110,8 +109,6 @@ def _disconnected(host: HostOverview, overview: Overview) -> Finding:
     evidence.append(f"connections from the coordinator to {host.address} are neither accepted nor refused")
     advice = f"power {name} on, or check its network interface and cable, and any firewall between the hosts"
     todo = (fixes.power_on(name, advice), *reconnect)
-    if host.power:
-        todo += (power.fence_fix(name, host.power, "if it hangs: powers it off, and moves its pods and volumes"),)
     detail = "; ".join(evidence)
     return findings.HOST_UNREACHABLE.report(detail=detail, fixes=todo, hosts=(name,), variant="unreachable")
 
@@ -323,14 +320,3 @@ def _check_version(host: str, agent_version: str, coordinator_version: str) -> I
     if agent_version and coordinator_version and agent_version != coordinator_version:
         detail = f"the agent has {agent_version}, the coordinator {coordinator_version}"
         yield findings.VERSION_MISMATCH.report(detail=detail, hosts=(host,), variant=agent_version)
-
-
-def _check_reboot(host: HostOverview, status: NodeStatus) -> Iterator[Finding]:
-    if not host.connected or not status.reboot_required:
-        return
-    causes = ", ".join(status.reboot_required)
-    if host.reboot_unresolved:
-        detail = f"{causes}; check the boot loader's default entry; the schedule does not reboot for this again"
-        yield findings.REBOOT_UNRESOLVED.report(detail=detail, hosts=(host.name,))
-    else:
-        yield findings.REBOOT_REQUIRED.report(detail=causes, hosts=(host.name,))

@@ -1,18 +1,15 @@
 """Judge the operations: those that have stopped or keep waiting, and what they have left unfinished."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 from kubefort import findings
 from kubefort.model.operations.operation import OperationState
 from kubefort.model.operations.phases import GATE
-from kubefort.model.operations.reboot import suspends_schedule
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview
 from kubefort.model.text import QUOTATION, duration
-
-from kubefort_coordinator.lifecycle.health.diagnosis import groups
 
 MAX_FAILED = 5
 """This many failed operations get a finding each. Older ones are only counted."""
@@ -72,7 +69,7 @@ def _fixes_for_stopped(stopped: OperationState, overview: Overview) -> Fixes:
     operation is best resumed, if that is still possible.
     """
     abort = fixes.kfctl("operation", "abort", stopped.id, when="to leave things as they are")
-    resume_fixes = _resume_fixes(stopped)
+    resume_fixes = resume_fixes_of(stopped)
     # Each line is redacted by itself, so a quotation must not span several.
     hint = QUOTATION.sub(lambda quotation: " ".join(quotation[0].split()), stopped.hint)
     # Lines that name the operation say how to resume or abort it, and those are fixes of their own.
@@ -96,7 +93,7 @@ def _fixes_for_stopped(stopped: OperationState, overview: Overview) -> Fixes:
     return (abort, fixes.by_hand("run the command that started it again; this operation can no longer be resumed"))
 
 
-def _resume_fixes(stopped: OperationState) -> Fixes:
+def resume_fixes_of(stopped: OperationState) -> Fixes:
     """Return the command that resumes an operation, or () if it cannot be resumed."""
     if not stopped.resumable:
         return ()
@@ -148,11 +145,11 @@ def _blocked(overview: Overview) -> Iterator[Finding]:
             yield findings.OPERATION_BLOCKED.report(
                 f"{operation.title} ({operation.id}) is queued and cannot start",
                 f"it waits for {blocker.id}, whose status is {blocker.status}",
-                fixes=(*_resume_fixes(blocker), fixes.kfctl("operation", "abort", operation.id, when="to cancel it")),
+                fixes=(*resume_fixes_of(blocker), fixes.kfctl("operation", "abort", operation.id, when="to cancel it")),
             )
 
 
-def _is_open(operation: OperationState) -> bool:
+def is_open(operation: OperationState) -> bool:
     """Return whether an operation is queued, running, paused or failed, and has not been replaced by another."""
     return operation.status not in ("succeeded", "aborted") and not operation.superseded_by
 
@@ -161,7 +158,7 @@ def unfinished(overview: Overview) -> Iterator[Finding]:
     """Report an upgrade that no operation is going to finish: one that was aborted, or that skipped hosts."""
     if overview.cluster is None:
         return
-    if any(operation.kind == "upgrade" and _is_open(operation) for operation in overview.operations):
+    if any(operation.kind == "upgrade" and is_open(operation) for operation in overview.operations):
         return  # it is going to run, or has a finding of its own
     if overview.upgrading_to:
         change = "the rollback of the upgrade" if overview.rolling_back else "the upgrade"
@@ -181,31 +178,3 @@ def unfinished(overview: Overview) -> Iterator[Finding]:
             "an upgrade has skipped them",
             fixes=(fixes.kfctl("upgrade", "apply", cluster_version, when="when they are reachable"),),
         )
-
-
-def reboots(overview: Overview, required: Sequence[Finding]) -> Iterator[Finding]:
-    """Report a suspended reboot schedule. Without a schedule, report the hosts that require a reboot."""
-    if overview.cluster is not None and overview.cluster.reboot_schedule.windows:
-        yield from _suspended_schedule(overview)
-    elif required and not overview.running:
-        yield _required_reboots(required)
-
-
-def _suspended_schedule(overview: Overview) -> Iterator[Finding]:
-    stopped = suspends_schedule(overview.operations)
-    if stopped is None:
-        return
-    detail = f"{stopped.title} ({stopped.id}) has the status {stopped.status}"
-    if stopped.error:
-        detail += f": {stopped.error}"
-    resume = _resume_fixes(stopped) if _is_open(stopped) else ()
-    yield findings.REBOOT_STOPPED.report(
-        detail=detail, fixes=(*resume, *findings.REBOOT_REQUIRED.fixes), operation=stopped.id if stopped.error else ""
-    )
-
-
-def _required_reboots(required: Sequence[Finding]) -> Finding:
-    """Report all hosts that require a reboot in one finding, with the causes on the first few."""
-    causes = "; ".join(f"{finding.host}: {finding.detail}" for finding in required[: groups.EXAMPLES])
-    hosts = tuple(finding.host for finding in required)
-    return findings.REBOOT_REQUIRED.report(f"{len(hosts)} host(s) require a reboot", causes, hosts=hosts)

@@ -1,29 +1,37 @@
 """Explain the absence of a host by its power: it is off, fenced, held off or rebooting."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from kubefort import findings
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import Finding
-from kubefort.model.reports.overview import HostOverview, HostPower, Overview
-from kubefort.model.text import duration
+from kubefort.model.reports.overview import HostOverview, HostPower
+from kubefort.model.text import duration, join_nonempty
 from msgspec.structs import replace
 
 _EXPECTED_REFUSALS = ("SwitchedOff", "HeldOff", "Rebooting", "Revoked")
 """Refusals to fence that only repeat why the host is away."""
 
 
-def explain_absence(host: HostOverview, now: float) -> Finding | None:
-    """Return the finding for a disconnected host whose power explains its absence, or None if it does not."""
-    power = host.power
-    if power is None:
-        return None
-    name = host.name
-    detail = "; ".join(evidence(power, now))
+def examine(host: HostOverview, now: float, problems: Sequence[Finding]) -> Sequence[Finding]:
+    """Return the findings about a host, with what its power says about its absence, and the state of its fencing."""
+    if host.power is None:
+        return problems
+    explained = []
+    for finding in problems:
+        is_absence = finding.reason in (findings.AGENT_DISCONNECTED.id, findings.HOST_UNREACHABLE.id)
+        explained.append(_explain_absence(finding, host.power, now) if is_absence else finding)
+    return [*explained, *_check_fencing(host, host.power, now)]
+
+
+def _explain_absence(absent: Finding, power: HostPower, now: float) -> Finding:
+    """Return the finding that gives the cause of a host's absence or, if that is unknown, add the evidence."""
+    name = absent.host
+    detail = "; ".join(_evidence(power, now))
     match power.absence:
         case "Off":
-            fence = fence_fix(name, power, "to move its pods and volumes while it stays off")
+            fence = _fence_fix(name, power, "to move its pods and volumes while it stays off")
             return findings.HOST_OFF.report(detail=detail, fixes=(*_switch_on(name, power), fence), hosts=(name,))
         case "HeldOff":
             todo = _switch_on(name, power, " after you have repaired it")
@@ -32,29 +40,29 @@ def explain_absence(host: HostOverview, now: float) -> Finding | None:
             return findings.HOST_REBOOTING.report(detail=detail, hosts=(name,))
         case "Fenced":
             return findings.HOST_FENCED.report(detail=detail, fixes=_fixes_for_fenced_host(name, power), hosts=(name,))
-    return None
+    todo = absent.fixes
+    if absent.reason == findings.HOST_UNREACHABLE.id:
+        todo += (_fence_fix(name, power, "if it hangs: powers it off, and moves its pods and volumes"),)
+    return replace(absent, detail=join_nonempty("; ", absent.detail, detail), fixes=todo)
 
 
 def _fixes_for_fenced_host(name: str, power: HostPower) -> Fixes:
     fence = power.record.fence
     if fence and not fence.pods_gone:
-        return (fence_fix(name, power, "unless it is running; leave the host off until it has finished"),)
+        return (_fence_fix(name, power, "unless it is running; leave the host off until it has finished"),)
     if power.reading.host_state == "on":
         return (fixes.wait("wait for the host to start, or look at its console"),)
     return _switch_on(name, power, "; the taint is removed when the host is back")
 
 
-def check_fencing(host: HostOverview, now: float) -> Iterator[Finding]:
+def _check_fencing(host: HostOverview, power: HostPower, now: float) -> Iterator[Finding]:
     """Report a host that is back but still fenced, or a missing one that the coordinator refuses to fence."""
-    power = host.power
-    if power is None:
-        return
     if host.connected:
         # A connected host has a `power` only while it is fenced.
         list_pods = fixes.inspect("kubectl", "get", "pods", "-A", "--field-selector", f"spec.nodeName={host.name}")
         yield findings.HOST_FENCED.report(
             "the host is back, but still has the out-of-service taint",
-            "; ".join(evidence(power, now)),
+            "; ".join(_evidence(power, now)),
             fixes=(fixes.wait("the taint is removed when the old pods are gone"), list_pods),
             hosts=(host.name,),
             severity="warning",
@@ -76,40 +84,14 @@ def _switch_on(name: str, power: HostPower, note: str = "") -> Fixes:
     return tuple(todo)
 
 
-def without_unsafe_power_on(finding: Finding, overview: Overview) -> Finding:
-    """Leave it to a person to power on a host that a restore has left out; see docs/recovery/restore.md."""
-    left_out = {host.name for host in overview.known_hosts if host.left_out}
-    safe_fixes = []
-    for fix in finding.fixes:
-        name = _host_powered_on_by(fix)
-        if name in left_out:
-            warning = (
-                f"{name} can form a second cluster: power it on only after the restore has finished, and never if it "
-                "ran the coordinator that was restored from a backup, or if the cluster was restored on a new host"
-            )
-            safe_fixes.append(fixes.by_hand(warning))
-        else:
-            safe_fixes.append(fix)
-    without_duplicates = tuple(dict.fromkeys(safe_fixes))
-    return replace(finding, fixes=without_duplicates)
-
-
-def _host_powered_on_by(fix: Fix) -> str | None:
-    """Return the host that a fix powers on, by hand or through its BMC, or None if the fix does something else."""
-    match fix.arguments:
-        case ("kfctl", "node", "power", "on", name, *_):
-            return name
-    return fix.host if fix.kind == "power-on" else None
-
-
-def fence_fix(name: str, power: HostPower, when: str) -> Fix:
+def _fence_fix(name: str, power: HostPower, when: str) -> Fix:
     """Return the command that fences a host. Without a BMC, only a person can confirm that the host is off."""
     if power.has_bmc:
         return fixes.kfctl("node", "fence", name, when=when, destructive=True)
     return fixes.by_hand(when, "kfctl", "node", "fence", name, "--confirm-off", destructive=True)
 
 
-def evidence(power: HostPower, now: float) -> list[str]:
+def _evidence(power: HostPower, now: float) -> list[str]:
     """Return what the BMC, the host and the coordinator state say about the host's power."""
     record = power.record
     reading = power.reading
