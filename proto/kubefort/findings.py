@@ -799,6 +799,7 @@ OPERATION_FAILED = declare(
 )
 OPERATION_PAUSED = declare("OperationPaused", "warning", "an operation is paused")
 OPERATION_WAITING = declare("OperationWaiting", "warning", "an operation has been waiting for long")
+OPERATION_IN_PROGRESS = declare("OperationInProgress", "warning", "an operation is changing a host")
 OPERATION_BLOCKED = declare("OperationBlocked", "warning", "an operation is queued and cannot start")
 UPGRADE_UNFINISHED = declare("UpgradeUnfinished", "warning", "an upgrade is not finished")
 REBOOT_STOPPED = declare("RebootStopped", "warning", "the reboot schedule is suspended")

@@ -35,6 +35,7 @@ class Feature:
         schedule: The name of an operation → when it starts by itself.
         controllers: Its background work.
         outage_tasks: Each makes, for a state directory, some work that every coordinator does while none can lead.
+        disconnecting_phases: The names of its phases in which agents disconnect on purpose, which is then no error.
     """
 
     operations: Sequence[OperationType[Any]] = ()
@@ -42,6 +43,7 @@ class Feature:
     schedule: Mapping[str, Due] = {}
     controllers: Sequence[type[Controller]] = ()
     outage_tasks: Sequence[Callable[[Path], OutageTask]] = ()
+    disconnecting_phases: Sequence[str] = ()
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
         """Return the RPCs of ControlService that it answers, by name. The core authorizes and audits each call."""

@@ -11,6 +11,7 @@ from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import Cluster, Role, VirtualIP
 from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
 from kubefort_coordinator.lifecycle.health.diagnosis.cluster import diagnose
+from kubefort_coordinator.lifecycle.health.diagnosis.planned import PlannedChanges
 from kubefort_coordinator.registry import FEATURES
 
 
@@ -45,8 +46,9 @@ def queried(whole: Overview, query: HostQuery = ALL_HOSTS) -> Overview:
     """Return the coordinator's answer to a query, if `whole` lists every host of the cluster."""
     hosts = {host.name: host for host in whole.hosts}
     rows = [host_rows.row_of(host, whole.time, whole.version, FEATURES) for host in whole.hosts]
-    selected, _ = host_rows.with_hosts(whole, rows, query, hosts.__getitem__)
-    return diagnose(selected, rows, hosts.__getitem__, FEATURES)
+    planned = PlannedChanges(whole.operations, rows, whole.time, FEATURES)
+    selected, _ = host_rows.with_hosts(whole, rows, query, hosts.__getitem__, changing=planned)
+    return diagnose(selected, rows, hosts.__getitem__, FEATURES, planned)
 
 
 def status_page(whole: Overview) -> str:

@@ -17,6 +17,7 @@ class Reboots(Feature):
     operations = (operation.OPERATION_TYPE,)
     schedule = {operation.OPERATION_TYPE.name: due}
     controllers = (daemon_pods.DaemonPodsAfterBoot,)
+    disconnecting_phases = (operation.RebootNodes.name,)
 
     def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
         problems = of_cluster(overview, required_reboots(coordinator))

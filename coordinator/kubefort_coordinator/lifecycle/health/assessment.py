@@ -18,6 +18,7 @@ from kubefort_coordinator.lifecycle.health.cluster import Background
 from kubefort_coordinator.lifecycle.health.connectivity import reporting
 from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
 from kubefort_coordinator.lifecycle.health.diagnosis.cluster import diagnose
+from kubefort_coordinator.lifecycle.health.diagnosis.planned import PlannedChanges
 
 
 class Assessment:
@@ -45,7 +46,8 @@ class Assessment:
         overview = fleet_view.without_hosts(self._coordinator, operations)
         overview, _ = host_rows.with_hosts(overview, self._rows, NO_HOSTS, self._hosts.__getitem__)
         overview = replace(overview, health=self._background_health())
-        overview = diagnose(overview, self._rows, self._hosts.__getitem__, self._features)
+        planned = PlannedChanges(overview.operations, self._rows, overview.time, self._features)
+        overview = diagnose(overview, self._rows, self._hosts.__getitem__, self._features, planned)
         return overview, (*(overview.findings or ()), *overview.advice)
 
     def _background_health(self) -> ClusterHealth:

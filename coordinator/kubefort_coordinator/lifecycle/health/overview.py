@@ -34,6 +34,7 @@ from kubefort_coordinator.lifecycle.health.connectivity import check as connecti
 from kubefort_coordinator.lifecycle.health.connectivity import reporting
 from kubefort_coordinator.lifecycle.health.diagnosis import host_rows
 from kubefort_coordinator.lifecycle.health.diagnosis.cluster import diagnose
+from kubefort_coordinator.lifecycle.health.diagnosis.planned import PlannedChanges
 from kubefort_coordinator.lifecycle.health.row_cache import RowCache
 
 PAGE_BYTES = 1 << 20
@@ -100,10 +101,14 @@ class Overviews:
         # The hosts may have changed during those waits.
         if request.check_health or probe is not None:
             rows = self._rows.rows(answers)
+        operations = self._runner.states()
+        features = installed_features(self._coordinator)
+        planned = PlannedChanges(operations, rows, self._coordinator.clock(), features)
         if health is not None:
             health = self._checker.with_reconnected(health, rows, answers)
             if not request.thorough:
-                self._last_check = health
+                # What an operation explains now would look like a fault once that has moved on.
+                self._last_check = replace(health, problems=tuple(planned.unexpected(health.problems)))
                 self._last_check_at = self._coordinator.monotonic()
         elif request.with_last_check and self._coordinator.monotonic() - self._last_check_at < MAX_RESULT_AGE_S:
             health = self._last_check
@@ -115,9 +120,11 @@ class Overviews:
                 return replace(host, unreachable=True)
             return host
 
-        overview = replace(without_hosts(self._coordinator, map(summarized, self._runner.states())), health=health)
-        overview, remaining = host_rows.with_hosts(overview, rows, query, describe_host, PAGE_BYTES)
-        overview = diagnose(overview, rows, describe_host, installed_features(self._coordinator))
+        overview = replace(without_hosts(self._coordinator, map(summarized, operations)), health=health)
+        overview, remaining = host_rows.with_hosts(
+            overview, rows, query, describe_host, page_bytes=PAGE_BYTES, changing=planned
+        )
+        overview = diagnose(overview, rows, describe_host, features, planned)
         return wire.GetOverviewResponse(overview=document.encode(overview), remaining=remaining)
 
     async def _check_health(

@@ -15,6 +15,7 @@ from kubefort_coordinator.lifecycle.self_upgrade import leftovers, operation, pa
 
 class SelfUpgrade(Feature):
     operations = (operation.OPERATION_TYPE,)
+    disconnecting_phases = (operation.InstallPackages.name,)
 
     def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
         if isinstance(event, hooks.HostReported):

@@ -26,6 +26,7 @@ from kubefort_coordinator.lifecycle.health.diagnosis import (
 )
 from kubefort_coordinator.lifecycle.health.diagnosis.causes import DOWN, without_symptoms
 from kubefort_coordinator.lifecycle.health.diagnosis.host_rows import Row
+from kubefort_coordinator.lifecycle.health.diagnosis.planned import PlannedChanges
 
 MAX_CURRENT_HOSTS = 500
 """The most workers whose findings one answer brings up to date. The others keep those of their rows."""
@@ -42,7 +43,11 @@ _OPERATIONS_THAT_RETURN_TO_ETCD = ("store", "self-upgrade", "etcd-restore")
 
 
 def diagnose(
-    overview: Overview, rows: Sequence[Row], describe: Callable[[str], HostOverview], features: Sequence[Feature]
+    overview: Overview,
+    rows: Sequence[Row],
+    describe: Callable[[str], HostOverview],
+    features: Sequence[Feature],
+    planned: PlannedChanges,
 ) -> Overview:
     """Return the overview with its findings and advice. They do not depend on the hosts that it lists.
 
@@ -55,9 +60,10 @@ def diagnose(
         host_findings += hosts.examine(current[row.name], evidence, features) if row.name in current else row.findings
     if overview.running:
         host_findings = [finding for finding in host_findings if finding.reason not in _EXPECTED_DURING_OPERATIONS]
-    about_hosts = groups.merged(host_findings, control_planes={row.name for row in rows if row.is_control_plane})
+    about_hosts = groups.merged(planned.unexpected(host_findings), {row.name for row in rows if row.is_control_plane})
 
-    problems = without_symptoms(_problems(evidence, about_hosts))
+    all_problems = _problems(evidence, about_hosts)
+    problems = (*without_symptoms(planned.unexpected(all_problems)), *planned.report([*host_findings, *all_problems]))
     return replace(
         overview,
         findings=tuple(left_out.without_unsafe_power_on(finding, evidence) for finding in problems),

@@ -1,7 +1,7 @@
 """Count, select and order the hosts of an overview. Each host is reduced to a row, which the coordinator caches."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from typing import NamedTuple
 
 from kubefort import findings
@@ -39,6 +39,7 @@ class Row(NamedTuple):
         expiry: Its first certificate to expire, or None if it has reported none.
         findings: Their durations are those of the row's time, and their fixes ignore the rest of the cluster.
         checks: See NodeStatus. None for a disconnected host.
+        changed_at: See hosts.changed_at.
     """
 
     name: str
@@ -50,6 +51,7 @@ class Row(NamedTuple):
     machine_id: str | None
     findings: tuple[Finding, ...]
     checks: tuple[Check, ...] | None
+    changed_at: float | None
 
     @property
     def is_control_plane(self) -> bool:
@@ -87,6 +89,7 @@ def row_of(host: HostOverview, now: float, version: str, features: Sequence[Feat
         machine_id=status.facts.machine_id if status else None,
         findings=tuple(hosts.examine(host, Overview(version, now), features)),
         checks=status.checks if status and host.connected else None,
+        changed_at=hosts.changed_at(host),
     )
 
 
@@ -206,14 +209,19 @@ def with_hosts(
     rows: Sequence[Row],
     query: HostQuery,
     describe: Callable[[str], HostOverview],
+    *,
     page_bytes: int | None = None,
+    changing: Container[str] = (),
 ) -> tuple[Overview, list[str]]:
     """Add the selected hosts, the control plane and the summary to an overview. Raises InvalidInput for a bad selector.
 
     `describe` returns the host with a given name. Also return the names of the selected hosts that were left out
-    because the others had reached `page_bytes`.
+    because the others had reached `page_bytes`. The hosts that an operation is `changing` are Converging, not NotReady.
     """
-    rows = _with_problems(rows, overview.health)
+    rows = [
+        row._replace(state="Converging") if row.state == "NotReady" and row.name in changing else row
+        for row in _with_problems(rows, overview.health)
+    ]
     matched = matching(rows, query)
     page = matched[query.offset :][: query.limit]
     selected = _describe_rows(page, describe, max_bytes=page_bytes, brief=query.brief)

@@ -10,6 +10,7 @@ from kubefort.kubeadm.names import unit_name
 from kubefort.model.hosts import reasons
 from kubefort.model.hosts.status import Check, NodeStatus
 from kubefort.model.reports import fixes
+from kubefort.model.reports.crash_signatures import explain
 from kubefort.model.reports.fixes import Fix, Fixes
 from kubefort.model.reports.health import EXPIRES_SOON_S, MAX_CLOCK_SKEW_S, Finding
 from kubefort.model.reports.overview import HostOverview, Overview
@@ -24,6 +25,7 @@ from kubefort_coordinator.lifecycle.health.diagnosis.causes import DOWN
 DELIVERY_S = 60.0
 """How long a host may take to report that it has received a new spec."""
 _PENDING_CHANGES_SHOWN = 3
+_PROGRESS = (reasons.COMPARING, reasons.APPLYING, reasons.OUT_OF_SYNC, reasons.UNWANTED, reasons.POD_WILL_RESTART)
 _END_OF_YEAR_9999 = 253402300799.0
 
 
@@ -74,6 +76,24 @@ def next_change(host: HostOverview, now: float) -> float:
             deadlines.append(certificate.not_after - EXPIRES_SOON_S)
             deadlines.append(certificate.served_not_after - EXPIRES_SOON_S)
     return min((deadline for deadline in deadlines if deadline >= now), default=math.inf)
+
+
+def changed_at(host: HostOverview) -> float | None:
+    """Return when the host got its spec, if applying that can explain all that is down there, and otherwise None."""
+    if not host.published:
+        return None
+    status = host.status
+    if status is None:
+        return host.published
+    if any(entry.reason not in _PROGRESS for entry in status.pending):
+        return None
+    for condition in status.conditions:
+        crash = explain(condition.name, condition.log)
+        has_crashed = crash is not None and not crash.indirect
+        was_down_before = condition.failed and 0 < condition.since < host.published - MAX_CLOCK_SKEW_S
+        if has_crashed or was_down_before:
+            return None
+    return host.published
 
 
 def _check_connection(host: HostOverview, overview: Overview) -> Iterator[Finding]:

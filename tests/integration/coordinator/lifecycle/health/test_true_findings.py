@@ -1,0 +1,21 @@
+"""The views name what is really going on."""
+
+from tests.explore import callers
+from tests.support.coordinator.health import status
+
+
+def test_a_healthy_apply_is_named_and_is_never_an_error(simulate):
+    cluster = simulate(3, 1)
+    cluster.exact = True
+    cluster.apply({"components": {"kube-apiserver": {"extraArgs": {"v": "3"}}}}, "--timeout=1s")
+    named, states = set(), set()
+    while cluster.operation().status == "running":
+        for finding in status(cluster):
+            assert finding.severity == "warning", finding
+            if finding.reason == "OperationInProgress" and "kube-apiserver is unhealthy" in finding.detail:
+                assert cluster.operation().id in finding.message
+                named.add(finding.host)
+        states.update(callers.overview(cluster).summary.states)
+        cluster.wait(0.5)
+    assert cluster.operation().status == "succeeded"
+    assert (named, states) == ({"cp1", "cp2", "cp3"}, {"Ready", "Converging"})
