@@ -10,6 +10,7 @@ from kubefort.model.reports.overview import HostOverview, Overview
 from kubefort.model.settings.cluster import RunMode
 from msgspec.structs import replace
 
+from kubefort_coordinator.core.agents.sessions import AgentSession
 from kubefort_coordinator.core.api import fleet_ca
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
@@ -17,6 +18,14 @@ from kubefort_coordinator.core.desired.render import running_version
 from kubefort_coordinator.core.feature import installed_features
 from kubefort_coordinator.core.pki import external_ca
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
+
+SILENT_S = 3.0
+"""A host whose kernel is this late has missed several TCP keepalives. Its connection ends only after 15 seconds."""
+
+
+def is_silent(session: AgentSession) -> bool:
+    """Return whether a host has stopped answering on the network, although its connection is still open."""
+    return session.connections > 0 and session.kernel_overdue_s() >= SILENT_S
 
 
 def describe(
@@ -31,6 +40,7 @@ def describe(
     """Return a host as the coordinator knows it now. The caller looks up what is costly: `generation` and `modes`."""
     session = coordinator.sessions.session(host.name)
     status = session.status
+    has_fallen_silent = is_silent(session)
     open_upgrade = host.node_upgrade if host.node_upgrade and not host.node_upgrade.done else None
     feature_fields = fields_of_features(coordinator, (host,)).get(host.name, {})
     pending_settings = [*host.settings, *host.fields]
@@ -42,7 +52,8 @@ def describe(
         address=host.address,
         stage=host.stage,
         generation=generation,
-        connected=session.connections > 0,
+        connected=session.connections > 0 and not has_fallen_silent,
+        unreachable=has_fallen_silent,
         last_seen=session.last_seen,
         # Leave out the kubelet's files, which a host reports unredacted while it waits to be adopted.
         status=replace(status, kubelet=None) if status and status.kubelet else status,

@@ -43,6 +43,7 @@ class HolderReport:
 
     Attributes:
         is_reporting: False if the host is disconnected. It may then hold any of its addresses.
+        answers: Whether the host has acknowledged the last TCP keepalive. If not, its report may be outdated.
         unable: The addresses for which the host cannot forward new connections.
         announced: The addresses that BIRD sends to a peer and is not withdrawing, or `held` if BIRD has not said.
             They stay announced while kubefort-vip does not respond.
@@ -50,6 +51,7 @@ class HolderReport:
 
     name: str
     is_reporting: bool
+    answers: bool
     held: frozenset[str]
     draining: frozenset[str]
     unable: frozenset[str]
@@ -82,6 +84,7 @@ def _report_of(coordinator: Coordinator, name: str) -> HolderReport:
     return HolderReport(
         name=name,
         is_reporting=is_reporting,
+        answers=coordinator.sessions.answers(name),
         held=frozenset(status.held),
         draining=frozenset(status.draining),
         unable=frozenset(status.unable),
@@ -104,6 +107,12 @@ class Reports:
     def holders(self, entry: ServiceAddress) -> tuple[str, ...]:
         """Return the names of the hosts that report holding or announcing an address."""
         return tuple(report.name for report in self.of(*entry.candidates, *entry.draining) if report.holds(entry))
+
+    def likely_holders(self, entry: ServiceAddress) -> tuple[str, ...]:
+        """Return `holders`, but without the hosts that have stopped answering if another one has taken over."""
+        holding = [report for report in self.of(*entry.candidates, *entry.draining) if report.holds(entry)]
+        answering = [report for report in holding if report.answers]
+        return tuple(report.name for report in answering or holding)
 
     def holder(self, entry: ServiceAddress) -> str | None:
         """Return the candidate that reports holding an address, or else the preferred one, or None if it has none."""
@@ -142,7 +151,7 @@ def overview(coordinator: Coordinator) -> tuple[ServiceAddressOverview, ...]:
             row = ServiceAddressOverview(
                 entry.address,
                 service,
-                holders=reports.holders(entry),
+                holders=reports.likely_holders(entry),
                 candidates=candidates,
                 draining=draining,
                 local=bool(entry.health_check_node_port),
@@ -173,7 +182,7 @@ def faults(coordinator: Coordinator) -> Iterator[Finding]:
 def _layer2_fault(entry: ServiceAddress, reports: Reports) -> _AddressFault | None:
     """Return what is wrong with an address of a layer 2 pool, or None."""
     address = entry.address
-    holders = reports.holders(entry)
+    holders = reports.likely_holders(entry)
     candidates = reports.of(*entry.candidates)
     if len(holders) > 1:
         return _AddressFault(findings.ADDRESS_HELD_TWICE, f"{address} is held by {' and '.join(sorted(holders))}")

@@ -12,7 +12,7 @@ from kubefort.model.reports.overview import HostOverview
 from kubefort.model.settings.cluster import CONTROL_PLANE, RunMode
 from msgspec.structs import replace
 
-from kubefort_coordinator.core.api.fleet_view import describe, fields_of_features
+from kubefort_coordinator.core.api.fleet_view import describe, fields_of_features, is_silent
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import by_node
 from kubefort_coordinator.core.feature import installed_features
@@ -88,7 +88,8 @@ class RowCache:
         diverged = self._coordinator.terms.diverged_fields(host.name)
         # The number of reports stands for the status, because a ping replaces the status but changes no row.
         reports = session.reports if session.status else None
-        sources = (host, reports, session.connections, session.refused, generation, diverged, feature_fields)
+        connection = (session.connections, is_silent(session), session.refused)
+        sources = (host, reports, connection, generation, diverged, feature_fields)
         cached = self._cached_rows.get(host.name)
         if cached is not None and cached.sources == sources and cached.since <= now < cached.until:
             return cached

@@ -57,7 +57,8 @@ class HostOverview(Document, frozen=True):
         contested: The evidence that two machines use this host's certificate. The host then has no status.
         diverged: Spec fields that changed after the restored backup was made. The host keeps its values.
         unreachable: The agent is disconnected and its address does not respond at all, not even with a TCP reset.
-            Only control-plane hosts and the first few others are probed.
+            Only control-plane hosts and the first few others are probed. A host that has stopped acknowledging TCP
+            keepalives counts as disconnected and unreachable too.
         reboot_unresolved: The host requires a reboot for the same reason as right after its last one.
         published: The Unix time at which this coordinator published `generation`, or 0 if an earlier one did.
         state: The STATUS column. After a health check, it also reflects the errors that the check found.

@@ -73,6 +73,7 @@ CAUSES: Mapping[FindingPattern, Sequence[FindingPattern]] = {
     _with_subject(findings.COMPONENT_UNHEALTHY, "kube-scheduler"): (*_HOST_AWAY, _FULL_ETCD),
     _any(findings.NOT_CONVERGED): _HOST_AWAY,
     _any(findings.HEALTH_UNKNOWN): _HOST_AWAY,
+    _any(findings.AGENT_TIMEOUT): _HOST_AWAY,
     _any(findings.POD_NOT_CREATED): (_BROKEN_WEBHOOK,),
     _with_subject(findings.POD_NOT_REPLACEABLE, "webhook"): (_BROKEN_WEBHOOK, _any(findings.POD_NOT_CREATED)),
     _with_subject(findings.POD_NOT_REPLACEABLE, "policy"): (_any(findings.PERMISSION_MISSING),),

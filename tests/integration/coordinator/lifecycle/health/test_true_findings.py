@@ -19,3 +19,17 @@ def test_a_healthy_apply_is_named_and_is_never_an_error(simulate):
         cluster.wait(0.5)
     assert cluster.operation().status == "succeeded"
     assert (named, states) == ({"cp1", "cp2", "cp3"}, {"Ready", "Converging"})
+
+
+def test_a_dead_host_is_unreachable_before_its_connection_has_ended(cluster):
+    cluster.exact = True
+    callers.overview(cluster)  # fills the cache of rows
+    cluster.power_off("w1")
+    session = cluster.coordinator.sessions.session("w1")
+    session.kernel_overdue_s = lambda: 3.0  # the simulator has no TCP
+    unchecked = callers.overview(cluster)
+    assert unchecked.summary.states == {"Unreachable": 1, "Ready": 2}
+    for problems in (unchecked.findings, status(cluster)):
+        (finding,) = (finding for finding in problems if "w1" in finding.hosts)
+        assert (finding.reason, "systemctl" in finding.command) == ("HostUnreachable", False)
+    assert session.connections == 1

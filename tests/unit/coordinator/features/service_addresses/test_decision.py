@@ -274,6 +274,14 @@ async def test_findings(coordinator: Coordinator, name: str, fields: dict[str, A
     assert WEB in vip.page(seen)
 
 
+def test_the_last_report_of_a_dead_holder_makes_no_second_holder(coordinator: Coordinator) -> None:
+    coordinator.sessions.session("w1").kernel_overdue_s = lambda: 1.0
+    assert overview(coordinator).service_addresses[0].holders == ("w1",)
+    report(coordinator, "w2", held=(ADDRESS,))
+    seen = overview(coordinator)
+    assert (seen.service_addresses[0].holders, seen.service_problems) == (("w2",), ())
+
+
 async def test_revoked_host_loses_its_address_and_its_key_is_replaced(coordinator: Coordinator) -> None:
     (old,) = map(coordinator.pki.secret, key_names(coordinator.publisher.spec("w1")))
     assert not keys.rotation_due(coordinator, 1000.0)
