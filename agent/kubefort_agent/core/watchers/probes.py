@@ -61,9 +61,9 @@ class ComponentProber:
         free_bytes = disk.f_bfree * disk.f_frsize
         if free_bytes >= MIN_FREE_BYTES:
             return condition
-        return msgspec.structs.replace(
-            condition, message=f"no space left for {directory} (`df -h {directory}`): {condition.message}"
-        )
+        # A full disk also makes the host busy, which must not excuse a timeout.
+        message = f"no space left for {directory} (`df -h {directory}`): {condition.message}"
+        return msgspec.structs.replace(condition, message=message, unknown=False)
 
     def _request_with_retry(self, probe: Probe) -> Condition:
         """Send the probe's request, at most twice. A timeout gives a condition that is `unknown`."""

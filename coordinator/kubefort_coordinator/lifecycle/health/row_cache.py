@@ -131,9 +131,14 @@ def _with_answer(host: HostOverview, answer: HostHealth) -> HostOverview:
         return host
     checked_names = {condition.name for condition in answer.conditions}
     unchecked = [condition for condition in host.status.conditions if condition.name not in checked_names]
+    # A probe that times out on a busy host says less than the report that the component has failed or exited.
+    failed = {condition.name: condition for condition in host.status.conditions if condition.failed}
+    checked = [
+        failed.get(condition.name, condition) if condition.unknown else condition for condition in answer.conditions
+    ]
     status = replace(
         host.status,
-        conditions=(*answer.conditions, *unchecked),
+        conditions=(*checked, *unchecked),
         checks=answer.checks,
         vip=answer.vip,
         vip_unknown=answer.vip_unknown,

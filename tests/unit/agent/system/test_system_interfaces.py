@@ -15,6 +15,7 @@ from kubefort.system.sd_notify import notify
 from kubefort_agent.core.components.probes import Probe
 from kubefort_agent.core.link import coordinator_address
 from kubefort_agent.core.link.identity import common_name, lifetime_remaining
+from kubefort_agent.core.reconcile.grace import GracePeriods
 from kubefort_agent.core.resources import cleanup
 from kubefort_agent.core.watchers.probes import ComponentProber
 from kubefort_agent.system import Host, child_process, facts, kernel
@@ -194,6 +195,18 @@ async def test_probe_reports_full_disk(
         (condition,) = await prober.check([probe])
         assert condition.message.startswith(prefix)
     prober.close()
+
+
+@pytest.mark.parametrize(("free_mib", "is_excused"), [(65, True), (63, False)])
+async def test_a_busy_host_excuses_no_timeout_if_the_disk_is_full(
+    host: Host, monkeypatch: pytest.MonkeyPatch, free_mib: int, is_excused: bool
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bfree=free_mib, f_frsize=2**20))
+    monkeypatch.setattr(GracePeriods, "is_busy", lambda _: True)
+    monkeypatch.setattr(GracePeriods, "_is_stopped", lambda *_: False)
+    monkeypatch.setattr(ComponentProber, "_attempt", lambda *_: TimeoutError())
+    (condition,) = await ComponentProber(host.root).check([Probe("etcd", "http://127.0.0.1:2381/health")])
+    assert (condition.unknown, "no space left" in condition.message) == (is_excused, not is_excused)
 
 
 def test_notify_sends_state_to_systemd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,7 +1,10 @@
 """The views name what is really going on."""
 
+from kubefort.model.hosts.status import Condition
+from msgspec.structs import replace
+
 from tests.explore import callers
-from tests.support.coordinator.health import status
+from tests.support.coordinator.health import answering, status
 
 
 def test_a_healthy_apply_is_named_and_is_never_an_error(simulate):
@@ -33,3 +36,13 @@ def test_a_dead_host_is_unreachable_before_its_connection_has_ended(cluster):
         (finding,) = (finding for finding in problems if "w1" in finding.hosts)
         assert (finding.reason, "systemctl" in finding.command) == ("HostUnreachable", False)
     assert session.connections == 1
+
+
+def test_a_timeout_on_a_busy_host_does_not_hide_why_etcd_has_exited(cluster):
+    exited = Condition("etcd", False, "not running", log=("write wal: no space left on device",))
+    cluster.host("cp1").edit_status = lambda _, usual: replace(usual, conditions=(exited,))
+    timed_out = Condition("etcd", False, "not responding", unknown=True)
+    cluster.host("cp1").answers["health"] = answering(conditions=(timed_out,), busy=True)
+    cluster.wait(15)
+    (finding,) = (finding for finding in status(cluster) if finding.subject == "etcd")
+    assert (finding.reason, finding.detail.startswith("the disk is full")) == ("ComponentUnhealthy", True)
