@@ -18,6 +18,7 @@ STATES = (
     "Rebooting",
     "Unknown",
     "Converging",
+    "NotJoined",
     "Paused",
     "Ready",
 )

@@ -59,8 +59,8 @@ def command(context: click.Context, file: Path | None, sources: Sources, output:
 
 
 def _show_drift(context: click.Context, output: Output) -> None:
-    # A Ready host has converged, so it has nothing to show.
-    query = HostQuery(states=tuple(state for state in STATES if state != "Ready"))
+    # A host that is Ready or NotJoined has converged, so it has nothing to show.
+    query = HostQuery(states=tuple(state for state in STATES if state not in ("Ready", "NotJoined")))
     overview = call(context.obj, lambda client: client.overview(query))
     changes: dict[str, list[str]] = {}
     for host in overview.hosts:

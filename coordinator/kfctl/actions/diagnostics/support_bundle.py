@@ -124,7 +124,7 @@ class _SupportBundleCollector:
         hosts = overview.hosts
         matched = overview.summary.matched
         # Hosts that can send their logs come first, so that many dead hosts do not take all places.
-        connected_but_not_ready = tuple(state for state in STATES if state not in ("Ready", *DISCONNECTED))
+        connected_but_not_ready = tuple(state for state in STATES if state not in ("Ready", "NotJoined", *DISCONNECTED))
         for states in (connected_but_not_ready, DISCONNECTED):
             workers = await client.overview(HostQuery(role="worker", states=states, limit=max_hosts - len(hosts)))
             hosts += workers.hosts

@@ -40,7 +40,7 @@ API_REUSE_S = 5.0
 API_MAX_AGE_S = 300.0
 """A large fleet reuses the result of the API check, and falls back on it while the API is slow, for this long."""
 
-_HEALTHY_STATES = ("Ready", "Paused", "Unknown")
+_HEALTHY_STATES = ("Ready", "NotJoined", "Paused", "Unknown")
 
 
 class Checker:

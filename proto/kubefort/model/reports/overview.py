@@ -15,7 +15,7 @@ from kubefort.model.settings.power import PowerReading
 IdentityState = Literal["valid", "expired", "revoked"]
 Absence = Literal["HeldOff", "Fenced", "Off", "Rebooting"]
 """The state of a disconnected host, instead of "Unreachable", if the cause is known."""
-HostState = Literal["NotReady", "Unreachable", Absence, "Unknown", "Converging", "Paused", "Ready"]
+HostState = Literal["NotReady", "Unreachable", Absence, "Unknown", "Converging", "NotJoined", "Paused", "Ready"]
 
 
 class SigningRequest(Document, frozen=True):

@@ -73,7 +73,9 @@ def host_state(host: HostOverview, now: float) -> HostState:
         return "Converging"
     if any(condition.failed for condition in host.status.conditions):
         return "NotReady"
-    return "Ready" if host.status.healthy else "Unknown"
+    if not host.status.healthy:
+        return "Unknown"
+    return "Ready" if host.stage == "node" else "NotJoined"
 
 
 def row_of(host: HostOverview, now: float, version: str, features: Sequence[Feature]) -> Row:

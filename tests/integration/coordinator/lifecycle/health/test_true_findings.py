@@ -1,6 +1,6 @@
 """The views name what is really going on."""
 
-from kubefort.model.hosts.status import Condition
+from kubefort.model.hosts.status import Check, Condition
 from msgspec.structs import replace
 
 from tests.explore import callers
@@ -46,3 +46,10 @@ def test_a_timeout_on_a_busy_host_does_not_hide_why_etcd_has_exited(cluster):
     cluster.wait(15)
     (finding,) = (finding for finding in status(cluster) if finding.subject == "etcd")
     assert (finding.reason, finding.detail.startswith("the disk is full")) == ("ComponentUnhealthy", True)
+
+
+def test_a_host_that_fails_its_preflight_has_not_joined(cluster):
+    cluster.join("w3", preflight=(Check("Swap", "error", "swap is on"),))
+    assert cluster.finish("join").status == "failed"
+    assert callers.overview(cluster).summary.states == {"Ready": 3, "NotJoined": 1}
+    assert [host["name"] for host in cluster.json("nodes --status=NotJoined")] == ["w3"]
