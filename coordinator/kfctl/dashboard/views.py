@@ -15,6 +15,7 @@ from kubefort.model.reports import fleet, selector
 from kubefort.model.reports.fleet import HostQuery
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
+from kubefort.model.text import join_nonempty
 from msgspec.structs import replace
 
 from kfctl.api.client import UntrustedServer
@@ -285,9 +286,30 @@ async def _operation(picture: Picture, params: Params) -> Data:
         return _loading_state(answer)
     # The time on the coordinator's clock at which the operation was fetched.
     now = picture.now + answer.received - picture.source.live.received
-    summary = timeline.summary(answer.value, now)
-    shown = timeline.timeline(answer.value, now, params)
-    return {"operation": summary, "timeline": shown, **_loading_state(answer)}
+    operation = _with_outcome(answer.value, listed, picture.overview)
+    shown = timeline.timeline(operation, now, params)
+    if operation.status != "running":
+        _mark_as_stopped(shown["rows"], operation.status)
+    return {"operation": timeline.summary(operation, now), "timeline": shown, **_loading_state(answer)}
+
+
+def _with_outcome(operation: OperationState, listed: OperationState, overview: Overview) -> OperationState:
+    """Return a stopped operation with what has become of it, which only its `listed` state in the overview says."""
+    if not listed.resumable or listed.superseded_by:
+        operation = replace(operation, hint="")  # it says how to resume
+    successor = next((later for later in overview.operations if later.id == listed.superseded_by), None)
+    if successor is None:
+        return operation
+    outcome = f"it was superseded by {successor.title} ({successor.id})"
+    return replace(operation, error=join_nonempty("\n", operation.error, outcome))
+
+
+def _mark_as_stopped(timeline_rows: Sequence[Data], status: str) -> None:
+    """Give an operation's `status` to the phase in which it has stopped. The journal keeps that one as running."""
+    for row in timeline_rows:
+        for item in (row, *row["phases"]):
+            if item["status"] == "running":
+                item["status"] = status
 
 
 async def _addresses(picture: Picture, params: Params) -> Data:

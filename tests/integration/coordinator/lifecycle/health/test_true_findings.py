@@ -1,9 +1,12 @@
 """The views name what is really going on."""
 
+from kfctl.dashboard import source, views
 from kubefort.model.hosts.status import Check, Condition
+from kubefort.model.operations.operation import NodeArguments
 from msgspec.structs import replace
 
 from tests.explore import callers
+from tests.explore.objects import budget, pod
 from tests.support.coordinator.health import answering, status
 
 
@@ -53,3 +56,25 @@ def test_a_host_that_fails_its_preflight_has_not_joined(cluster):
     assert cluster.finish("join").status == "failed"
     assert callers.overview(cluster).summary.states == {"Ready": 3, "NotJoined": 1}
     assert [host["name"] for host in cluster.json("nodes --status=NotJoined")] == ["w3"]
+
+
+def test_the_dashboard_shows_an_aborted_operation_as_stopped_and_names_what_superseded_it(cluster):
+    async def operation_view():
+        shared = source.DashboardSource(cluster.admin_config)
+        try:
+            return (await views.state(shared, {"view": "operation", "id": drain.id}))["view"]
+        finally:
+            await shared.close()
+
+    cluster.api.add(pod("web", "w1"))
+    cluster.api.add(budget("web"))
+    drain = cluster.start("drain", NodeArguments("w1"))
+    cluster.wait(5)
+    cluster.abort("drain")
+    assert f"resume {drain.id}" in cluster.do(operation_view)["operation"]["hint"]
+
+    uncordon = cluster.run("uncordon", NodeArguments("w1"))
+    view = cluster.do(operation_view)
+    (row,) = view["timeline"]["rows"]
+    assert (row["status"], [phase["status"] for phase in row["phases"]]) == ("aborted", ["aborted"])
+    assert (view["operation"]["hint"], uncordon.id in view["operation"]["error"]) == ("", True)
