@@ -1,5 +1,0 @@
-"""The former name of `assessment`."""
-
-from kubefort_coordinator.lifecycle.health.assessment import Assessment
-
-Survey = Assessment
