@@ -51,6 +51,7 @@ from kubefort_agent.system.loaded_files import LoadedFile
 from kubefort_agent.vip.sequence_store import _Saved
 from kubefort_coordinator.core.feature import operation_types, planners
 from kubefort_coordinator.core.state.records import documents
+from kubefort_coordinator.core.state.records.host_part import HOST_PARTS
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
 from kubefort_coordinator.features.power.bmc.call import BmcRequest
 from kubefort_coordinator.features.power.outage import BootRecord
@@ -102,6 +103,7 @@ DOCUMENTS: dict[str, Any] = {
     "store/spec": StoredSpec,
     "store/shared-spec": SharedSpec,
     "store/host": documents.HostRecord,
+    **{f"store/host-{part.name.lower()}": part.record for part in HOST_PARTS},
     "store/operator": documents.OperatorRecord,
     "store/token": documents.TokenRecord,
     "store/request": documents.CSRRecord,

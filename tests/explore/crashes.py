@@ -6,7 +6,10 @@ from typing import Any
 from kubefort.model.operations.operation import OperationState
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import OperationRecord
+from kubefort_coordinator.features.reboot.records import state_of
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from msgspec import Struct
+from msgspec.structs import replace
 
 from tests.explore.cluster import SimulatedCluster
 
@@ -57,8 +60,13 @@ class Killer:
         update = coordinator.publisher.update_host
 
         def update_host(name: str, **changes: Any) -> None:
-            entry = [repr(changes[key]) for key in ("attempt", "cordon") if key in changes]
-            if reboot := changes.get("reboot"):
+            before = coordinator.records.require_host(name)
+            after = replace(before, **changes)
+            entry = [repr(changes["attempt"])] if "attempt" in changes else []
+            if CORDON.of(after) != CORDON.of(before):
+                entry.append(repr(CORDON.of(after)))
+            if changes.keys() >= {"parts", "reboot_request"}:
+                reboot = state_of(after)
                 entry.append(f"reboot {reboot.step} {reboot.request is not None}")
             if entry:
                 self._die_once("before", name, *entry)

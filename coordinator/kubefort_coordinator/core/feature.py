@@ -20,7 +20,7 @@ from kubefort_coordinator.core.engine.operation import Kinds, OperationType
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.engine.planner import Planner
 from kubefort_coordinator.core.engine.runner import Runner
-from kubefort_coordinator.core.hooks import Event, OutageTask, PlannedDrain, Point, Request, Step
+from kubefort_coordinator.core.hooks import Absence, Event, OutageTask, PlannedDrain, Point, Request, Step
 from kubefort_coordinator.core.state.records.documents import HostRecord
 
 Due = Callable[[Coordinator], Awaitable[Document | None]]
@@ -34,7 +34,7 @@ class Feature:
         operations, planners: The kinds of request that it handles.
         schedule: The name of an operation → when it starts by itself.
         controllers: Its background work.
-        outage_tasks: Each makes, for a state directory, some work that every coordinator does while none can lead.
+        outage_tasks: Each makes some work for the time without a leader, given the state directory and `absence`.
         disconnecting_phases: The names of its phases in which agents disconnect on purpose, which is then no error.
     """
 
@@ -42,7 +42,7 @@ class Feature:
     planners: Sequence[Planner[Any]] = ()
     schedule: Mapping[str, Due] = {}
     controllers: Sequence[type[Controller]] = ()
-    outage_tasks: Sequence[Callable[[Path], OutageTask]] = ()
+    outage_tasks: Sequence[Callable[[Path, Callable[[HostRecord], Absence]], OutageTask]] = ()
     disconnecting_phases: Sequence[str] = ()
 
     def calls(self, coordinator: Coordinator, runner: Runner) -> Mapping[str, Callable[..., Any]]:
@@ -66,6 +66,10 @@ class Feature:
 
     def notice(self, coordinator: Coordinator, event: Event) -> None:
         """Follow what has happened. Writes are part of the caller's transaction, if it has one."""
+
+    def absence(self, host: HostRecord, known: Absence) -> Absence:
+        """Return `known` with what the feature is doing to the host."""
+        return known
 
     def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
         """Return the overview with the feature's own fields, and with its findings about the cluster in `findings`."""
@@ -157,3 +161,15 @@ def notice(coordinator: Coordinator, event: Event) -> None:
     """Tell every feature about an event."""
     for feature in installed_features(coordinator):
         feature.notice(coordinator, event)
+
+
+def absence(coordinator: Coordinator, host: HostRecord) -> Absence:
+    """Return what the features are doing to a host."""
+    return absence_by(installed_features(coordinator), host)
+
+
+def absence_by(features: Iterable[Feature], host: HostRecord) -> Absence:
+    known = Absence()
+    for feature in features:
+        known = feature.absence(host, known)
+    return known

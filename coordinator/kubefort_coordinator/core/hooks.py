@@ -230,6 +230,25 @@ Event = (
     | RestoreConfirmed
 )
 
+# Feature.absence
+
+
+class Absence(NamedTuple):
+    """What the optional features are doing to a host, as far as others must respect it.
+
+    Attributes:
+        is_powered_off: Kubefort has asked for the host to be off, and has not seen it on since.
+        is_fenced: Its node has, or is about to get, Kubefort's out-of-service taint.
+        powered_on_at: When Kubefort last powered it on, in seconds since 1970, or 0.
+        reboot_step: How far a reboot of the host has got, or None if none is under way.
+    """
+
+    is_powered_off: bool = False
+    is_fenced: bool = False
+    powered_on_at: float = 0.0
+    reboot_step: Literal["updating", "updated", "rebooting", "rebooted"] | None = None
+
+
 # Feature.outage_tasks
 
 

@@ -1,5 +1,6 @@
 """Format 3, of Kubefort 0.2.0: a rollout has records of its own, with its progress.
 
+Cordons, reboots, power and restores keep their state in parts of a host's record.
 The cluster and each host also have a version of the defaults. A record without one has version 1.
 """
 
@@ -13,6 +14,7 @@ _ROLLOUTS = (
 )
 _MOVED_FIELDS = {"soakedS": "soakedS", "toleratedProblems": "toleratedProblems", "worked": "passedSteps"}
 """A field of an operation → its name in the record of the rollout."""
+_HOST_PARTS = ("cordon", "power", "reboot")
 _KEY_STEPS = ["accept", "use", "drop"]
 
 CONVERTS = frozenset(
@@ -21,12 +23,16 @@ CONVERTS = frozenset(
         *(f"plans/{kind}.splits" for kind in ("apply", "multi-minor-upgrade")),  # no kfctl has ever sent any
         *(f"store/operation.{field}" for field in (*_MOVED_FIELDS, "gaveWay", "paced")),
         "store/stakes",
+        *(f"store/host.{field}" for field in _HOST_PARTS),
     }
 )
 
 
 def migrate_store(store: Documents) -> None:
-    """Move the state of rollouts out of the operations, and rename the baselines of batches."""
+    """Move the state of rollouts out of the operations, rename the baselines of batches, and divide the hosts."""
+    for _, host in edit(store, "host"):
+        _divide_host(host)
+
     for id, operation in edit(store, "operation"):
         if operation.pop("gaveWay", False):
             operation["overtaken"] = True
@@ -50,6 +56,18 @@ def migrate_store(store: Documents) -> None:
 
 def migrate_spec(spec: Data) -> None:
     """Change nothing."""
+
+
+def _divide_host(host: Data) -> None:
+    if request := _object(host, "reboot").pop("request", None):
+        host["rebootRequest"] = request
+    is_left_out = _object(host, "power").pop("beforeRestore", False)
+    is_superseded = _object(host, "power").pop("superseded", False)
+    parts = {name: value for name in _HOST_PARTS if (value := host.pop(name, None)) is not None}
+    if is_left_out:
+        parts["leftOut"] = {"superseded": True} if is_superseded else {}
+    if parts:
+        host["parts"] = parts
 
 
 def _object(data: Data, key: str) -> Data:

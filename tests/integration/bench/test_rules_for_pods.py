@@ -429,7 +429,7 @@ def test_the_second_worker_changes_after_the_moved_pods_have_run(
     site.simulation.command(*REBOOT, "w001", "w002", *flags)
     site.until(lambda: any(pod["status"]["phase"] == "Running" for pod in site.pods(key, "w001")))
     ready_at = site.simulation.loop.now
-    site.until(lambda: site.simulation.coordinator.records.require_host("w002").reboot.request or rebooted(site)[1:])
+    site.until(lambda: site.simulation.coordinator.records.require_host("w002").reboot_request or rebooted(site)[1:])
     assert uptime_s - 1 <= site.simulation.loop.now - ready_at < uptime_s + 10
 
 

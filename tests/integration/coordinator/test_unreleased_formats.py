@@ -26,6 +26,7 @@ from kubefort_coordinator.core.engine import journal
 from kubefort_coordinator.core.feature import operation_types
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+from kubefort_coordinator.features.reboot.records import REBOOT
 from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE
 from kubefort_coordinator.lifecycle.backups import backup_coverage, backup_file, snapshots
 from kubefort_coordinator.lifecycle.replication.etcd_store import EtcdStore
@@ -135,7 +136,7 @@ def check_records(build: str, records: Records) -> None:
     assert [host.name for host in records.hosts()] == HOSTS
     assert [host.role for host in records.hosts()] == 3 * ["control-plane"] + 2 * ["worker"]
     worker = records.require_host("w1")
-    assert (worker.address, worker.labels, worker.reboot.step) == ("192.0.2.4", {"team": "blue"}, "done")
+    assert (worker.address, worker.labels, REBOOT.of(worker).step) == ("192.0.2.4", {"team": "blue"}, "done")
     assert all(records.spec(name) for name in HOSTS)
 
     operators = {operator.name: operator for operator in records.operators()}
@@ -244,7 +245,7 @@ def test_unfinished_work_keeps_its_progress(tmp_path: Path) -> None:
         assert rotation is not None
         assert (rotation.keys, rotation.done) == (("front-proxy",), "accept")
         assert records.require_operation("reboot-13").state.phases[0].status == "running"
-        assert records.require_host("w1").reboot.unresolved == ("/run/reboot-required exists",)
+        assert REBOOT.of(records.require_host("w1")).unresolved == ("/run/reboot-required exists",)
         assert records.require_operation("configure-4").arguments["fields"] == {"etcd_snapshots": {"retention": 2}}
 
 

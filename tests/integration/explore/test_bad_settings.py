@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from kubefort.model.operations.operation import OperationState
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.startup import STABLE_S
 
 from tests.explore import steps
@@ -80,7 +81,7 @@ def assert_repaired_by(simulation: Simulation, old: dict[str, Any]) -> None:
         assert not host.reserves_too_much
         assert not any(map(host.has_file_with, (BAD_CNI, BAD_POLICY, BAD_UNIT)))
     for record in simulation.coordinator.records.hosts():
-        assert (record.fields, record.settings, record.attempt, record.cordon) == ({}, {}, None, None)
+        assert (record.fields, record.settings, record.attempt, CORDON.of(record)) == ({}, {}, None, None)
 
 
 def test_kubelet_that_is_healthy_between_its_exits_is_reverted_with_its_error(simulation: Simulation) -> None:

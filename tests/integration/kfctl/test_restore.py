@@ -10,7 +10,7 @@ from kfctl.local.enrolment import EnrolledHost
 from kubefort.errors import Refused, Unavailable
 from kubefort.model.operations.etcd_operation import SnapshotArguments
 from kubefort.model.operations.operation import Loss
-from kubefort_coordinator.lifecycle.backups.records import require_snapshot
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT, require_snapshot
 from kubefort_coordinator.lifecycle.restore import etcd as etcd_restore
 from kubefort_coordinator.lifecycle.restore.feature import Restore
 from msgspec.structs import replace
@@ -124,7 +124,7 @@ def test_only_named_hosts_are_lost_and_the_survivor_is_preferred(cluster, root):
     assert root.restore(LOST, input="y\n") == (0, ["restore-etcd"])
     assert root.restore(LOST, "--yes") == (0, [])
     assert (restores(cluster), restored_from(cluster)) == (["succeeded"], {None})
-    assert {host.name for host in cluster.coordinator.records.hosts() if host.power.before_restore} == {"cp1", "cp3"}
+    assert {host.name for host in cluster.coordinator.records.hosts() if LEFT_OUT.of(host)} == {"cp1", "cp3"}
 
 
 def test_root_gets_a_new_key_if_its_own_is_from_the_backup(cluster, root):

@@ -70,7 +70,6 @@ def describe(
         refused_hint=session.refused_hint,
         contested=host.contested,
         diverged=tuple(coordinator.terms.diverged_fields(host.name)),
-        reboot_unresolved=host.reboot.is_unresolved(status),
         published=coordinator.publisher.published.get(host.name, 0.0),
         **feature_fields,
     )

@@ -8,12 +8,11 @@ from typing import Unpack
 
 import msgspec
 from kubefort.errors import KubefortError
-from kubefort.model.document import encode
+from kubefort.model.document import Document, encode
 from kubefort.model.hosts.spec import Artifact, NodeSpec, Stage
 from kubefort.model.hosts.status import Facts
 from kubefort.model.network.bgp import peers_of
 from kubefort.model.network.service_addresses import ServiceAddress
-from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.cluster import CONTROL_PLANE, Cluster
 from kubefort.system import log
 
@@ -35,6 +34,7 @@ from kubefort_coordinator.core.pki.keystore import Pki, may_fetch
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.host_part import HostPart
 from kubefort_coordinator.core.util import mappings
 from kubefort_coordinator.core.util.notifier import Notifier
 
@@ -90,7 +90,7 @@ _HOST_IDENTITY_DEFAULTS = {
     "observed_generation": 0,
     "restored_generation": 0,
     "bmc": None,
-    "power": PowerRecord(),
+    "parts": {},
 }
 """The HostRecord fields that affect at most `node` and the BGP peers in a worker's spec. Workers with the same peers
 that differ only in these are rendered once."""
@@ -165,6 +165,10 @@ class Publisher:
         if changed != host:
             with self.transaction():
                 self._records.put_host(changed)
+
+    def update_part[D: Document | None](self, name: str, part: HostPart[D], value: D) -> None:
+        """Set one part of a host's record, like `update_host`."""
+        self.update_host(name, parts=part.put(self._records.require_host(name), value).parts)
 
     def advance_stage(self, name: str, stage: Stage) -> None:
         """Set a host's desired stage to `stage`, unless it is already at that stage or a later one."""

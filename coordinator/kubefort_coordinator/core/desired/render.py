@@ -290,7 +290,7 @@ def render(
         store_epoch=record.store_epoch,
         self_upgrade=host.self_upgrade,
         containerd=host.containerd,
-        reboot=host.reboot.request,
+        reboot=host.reboot_request,
         modules=modules,
         defaults_version=host.defaults_version,
         tunnel=record.tunnel if host_settings.announces_pods else "",

@@ -12,6 +12,7 @@ from kubefort.model.document import Object
 from kubefort.system import log
 from kubefort.system.retry import within
 
+from kubefort_coordinator.core import feature
 from kubefort_coordinator.core.clients.kubernetes.watch import Mirror
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import labelled_node_of
@@ -21,6 +22,7 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle.health.cluster import Background
 from kubefort_coordinator.lifecycle.health.nodes import pressures
 from kubefort_coordinator.lifecycle.hosts.node_labels import is_role_taint, merge_taints, node_patch
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 
 LOG = log.get("nodes")
 POLL_S = 10.0
@@ -147,7 +149,7 @@ class DeletedNodeController(Controller):
         """Return whether a host runs a healthy kubelet, and is not being removed, fenced or left alone."""
         if not self._has_healthy_kubelet(host):
             return False
-        if host.stage != "node" or host.leaving or host.power.fence:
+        if host.stage != "node" or host.leaving or feature.absence(self._coordinator, host).is_fenced:
             return False
         return not self._has_unfinished_removal(host) and not self._coordinator.hosts.is_paused(host.name)
 
@@ -247,6 +249,6 @@ def _newly_registered_node(host: HostRecord) -> Object:
     labels = {"kubernetes.io/hostname": host.name, "kubernetes.io/os": "linux"}
     annotations = {"volumes.kubernetes.io/controller-managed-attach-detach": "true"}
     spec: Object = {"taints": []}
-    if host.cordon:
+    if CORDON.of(host):
         spec["unschedulable"] = True
     return {"metadata": {"labels": labels, "annotations": annotations}, "spec": spec}

@@ -8,15 +8,16 @@ from kubefort.system import shutdown
 from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.power.records import POWER_RECORD
 
 
 def record(coordinator: Coordinator, name: str, kind: Literal["shutdown", "reboot"]) -> None:
     """Store an announcement. Nothing acts on a host without a BMC, so its announcement is dropped."""
     host = coordinator.records.require_host(name)
-    if host.bmc is None or host.power.announced == kind:
+    if host.bmc is None or POWER_RECORD.of(host).announced == kind:
         return
-    power = replace(host.power, announced=kind, announced_at=coordinator.clock())
-    coordinator.publisher.update_host(name, power=power)
+    power = replace(POWER_RECORD.of(host), announced=kind, announced_at=coordinator.clock())
+    coordinator.publisher.update_part(name, POWER_RECORD, power)
 
 
 async def record_own(coordinator: Coordinator, address: str) -> None:
@@ -33,9 +34,9 @@ async def record_own(coordinator: Coordinator, address: str) -> None:
 def clear(coordinator: Coordinator, name: str) -> None:
     """Forget the announcement of a host whose agent connects. The agent that announced it exited afterwards.
 
-    The boot ID does not decide this, because a soft reboot keeps it. The host has also caught up with any restore.
+    The boot ID does not decide this, because a soft reboot keeps it.
     """
-    power = coordinator.records.require_host(name).power
-    if power.announced or power.before_restore:
-        power = replace(power, announced="", announced_at=0.0, before_restore=False, superseded=False)
-        coordinator.publisher.update_host(name, power=power)
+    power = POWER_RECORD.of(coordinator.records.require_host(name))
+    if power.announced:
+        power = replace(power, announced="", announced_at=0.0)
+        coordinator.publisher.update_part(name, POWER_RECORD, power)

@@ -29,6 +29,7 @@ from kubefort_coordinator.features.power.decision import (
 from kubefort_coordinator.features.power.evidence import Census, SlowChecks
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
+from kubefort_coordinator.features.power.records import POWER_RECORD
 
 LOG = log.get("fencing")
 
@@ -271,8 +272,10 @@ class MissingHosts(Controller):
         coordinator = self._coordinator
         name = host.name
         if action == "hold":
-            off_at = host.power.off_at or coordinator.clock()
-            coordinator.publisher.update_host(name, power=replace(host.power, held_off=True, off_at=off_at))
+            off_at = POWER_RECORD.of(host).off_at or coordinator.clock()
+            coordinator.publisher.update_part(
+                name, POWER_RECORD, replace(POWER_RECORD.of(host), held_off=True, off_at=off_at)
+            )
             return evidence.held_off(name)
         if refusal := self._retry_refusal(name):
             return refusal
@@ -285,11 +288,11 @@ class MissingHosts(Controller):
         except KubefortError as error:
             return PowerRefusal("AttemptFailed", error.message, error.hint)
 
-        record = coordinator.records.require_host(name).power
+        record = POWER_RECORD.of(coordinator.records.require_host(name))
         if not facts.power_on_used:
             # An earlier power-on no longer counts against the host.
             record = replace(record, powered_on_at=0.0)
-        coordinator.publisher.update_host(name, power=replace(record, running_boots=hosts.boots[:BOOTS_KEPT]))
+        coordinator.publisher.update_part(name, POWER_RECORD, replace(record, running_boots=hosts.boots[:BOOTS_KEPT]))
         # The operation changes the power, so the earlier readings and probes no longer apply.
         absence.bmc_returned = False
         absence.power = None
@@ -368,7 +371,7 @@ class MissingHosts(Controller):
             is_during_absence = operation.state.ended > vanished
         else:
             # It is not known when the host vanished, but `off_at` stays set until the host is seen again.
-            is_during_absence = bool(coordinator.records.require_host(name).power.off_at)
+            is_during_absence = bool(POWER_RECORD.of(coordinator.records.require_host(name)).off_at)
         return operation.state if is_during_absence else None
 
     def _record_refusal(self, name: str, refusal: PowerRefusal) -> None:

@@ -11,6 +11,7 @@ from kubefort.model.operations.reboot import RebootArguments
 from kubefort.model.reports.power_refusal import PowerRefusal
 from kubefort.model.settings.power import PowerReading
 
+from kubefort_coordinator.core import feature
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
@@ -24,6 +25,8 @@ from kubefort_coordinator.features.power.decision import (
 )
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.memory import Absence, PowerMemory
+from kubefort_coordinator.features.power.records import POWER_RECORD
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT
 from kubefort_coordinator.lifecycle.hosts import etcd_members, witnesses
 
 LAPSE_S = 86400.0
@@ -59,7 +62,7 @@ def census(coordinator: Coordinator) -> Census:
     for host in coordinator.hosts.members():
         session = coordinator.sessions.session(host.name)
         if not session.connections:
-            is_off_on_purpose = bool(host.power.off_by) or host.power.announced == "shutdown"
+            is_off_on_purpose = bool(POWER_RECORD.of(host).off_by) or POWER_RECORD.of(host).announced == "shutdown"
             if not is_off_on_purpose:
                 missing.append(host)
             continue
@@ -108,12 +111,13 @@ def switched_off(host: HostRecord, since: float) -> PowerRefusal | None:
     is_revoked = not host.key_hashes
     if is_revoked:
         return PowerRefusal("Revoked", "its client certificate was revoked", f"run `kfctl node readmit {host.name}`")
-    if host.power.before_restore:
+    if LEFT_OUT.of(host):
         hint = f"if the restore has finished and the host may return, {power_on}"
         return PowerRefusal("BeforeRestore", "it has not connected since a restore", hint)
-    if host.power.off_by:
-        return PowerRefusal("SwitchedOff", f"{host.power.off_by} switched it off", power_on)
-    if host.power.announced == "shutdown":
+    record = POWER_RECORD.of(host)
+    if record.off_by:
+        return PowerRefusal("SwitchedOff", f"{record.off_by} switched it off", power_on)
+    if record.announced == "shutdown":
         return PowerRefusal("SwitchedOff", "it was shut down", power_on)
     if host.paused_until > since:
         return PowerRefusal("Paused", "an operator has paused it", f"run `kfctl node unpause {host.name}`")
@@ -141,7 +145,8 @@ def exemption(coordinator: Coordinator, host: HostRecord) -> PowerRefusal | None
         pause_counts_from = min(pause_counts_from, vanished)
     if refusal := switched_off(host, since=pause_counts_from):
         return refusal
-    if host.power.held_off and host.power.fence and host.power.fence.pods_gone:
+    record = POWER_RECORD.of(host)
+    if record.held_off and record.fence and record.fence.pods_gone:
         return held_off(host.name)
     return _operation_refusal(coordinator, host)
 
@@ -155,7 +160,7 @@ def _operation_refusal(coordinator: Coordinator, host: HostRecord) -> PowerRefus
     operation = latest_operation(coordinator, host.name, *_TAKES_HOST_AWAY)
     if operation and operation.state.status == "running":
         return PowerRefusal("InOperation", f"operation {operation.state.id} ({operation.state.title}) is changing it")
-    if host.reboot.step == "updating":
+    if feature.absence(coordinator, host).reboot_step == "updating":
         reboot = latest_operation(coordinator, host.name, "reboot")
         if reboot and reboot.state.status != "aborted":
             hint = f"check its console; if no update is running, run `kfctl operation abort {reboot.state.id}`"
@@ -219,7 +224,7 @@ async def _read_bmc(coordinator: Coordinator, host: HostRecord) -> PowerReading:
 
     # A host gets one unattended power-on, and is kept off if it fails again. Its boot after a power loss must not look
     # like that second failure.
-    boots_after_power_loss = was_unreachable and bool(host.power.powered_on_at)
+    boots_after_power_loss = was_unreachable and bool(POWER_RECORD.of(host).powered_on_at)
     if is_on and (was_off or boots_after_power_loss):
         absence.powered_at = coordinator.monotonic()
         absence.bmc_returned = False
@@ -295,7 +300,7 @@ def weigh(
     cluster = coordinator.records.require_cluster().cluster
     absence = absence_of(coordinator, host.name)
     now = coordinator.monotonic()
-    power_record = host.power
+    power_record = POWER_RECORD.of(host)
     boot_timeout_s = cluster.reboot_schedule.reboot_timeout_minutes * 60.0
     on_at = _last_power_on(coordinator, host, checks.power)
     reboot_timeout_s = _reboot_timeout(coordinator, host, on_at, boot_timeout_s)
@@ -303,7 +308,7 @@ def weigh(
     missing = hosts.missing
     if reboot_timeout_s:
         # The hosts that reboot together with this one are expected to be away.
-        missing = tuple(missing_host for missing_host in missing if not _reboots_with(missing_host, host))
+        missing = tuple(missing_host for missing_host in missing if not _reboots_with(coordinator, missing_host, host))
     lease_still_s = now - absence.lease_seen_at if absence.lease else 0.0
 
     evidence = MissingHostEvidence(
@@ -350,7 +355,7 @@ def _last_power_on(coordinator: Coordinator, host: HostRecord, reading: PowerRea
     `on_at` is stored after the BMC has answered, and `powered_on_at` before an unattended attempt. A BMC can obey
     although its answer is lost, so the attempt counts too, unless the host is off and has not been heard of since.
     """
-    record = host.power
+    record = POWER_RECORD.of(host)
     was_heard_since_attempt = vanished_at(coordinator, host.name) > record.powered_on_at
     is_off = reading is not None and reading.host_state == "off"
     if is_off and not was_heard_since_attempt:
@@ -386,7 +391,7 @@ def _since_possible_boot(
 
 def _has_used_power_on(coordinator: Coordinator, host: HostRecord, hosts: Census, on_at: float) -> bool:
     """Return whether the host has had its one unattended power-on. `on_at` is the result of `_last_power_on`."""
-    record = host.power
+    record = POWER_RECORD.of(host)
     if record.held_off:
         return True
     attempt_is_recent = record.powered_on_at > coordinator.clock() - LAPSE_S
@@ -405,7 +410,7 @@ def _has_used_power_on(coordinator: Coordinator, host: HostRecord, hosts: Census
 
 def _has_reason_to_be_off(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether the host lost power or Kubefort switched it off. A host that is held off never counts."""
-    if host.power.held_off:
+    if POWER_RECORD.of(host).held_off:
         return False
     lost_power = absence_of(coordinator, host.name).lost_power
     if lost_power is None:
@@ -431,7 +436,7 @@ def _was_switched_off(coordinator: Coordinator, host: HostRecord) -> bool:
     That operation is the one that ran at `off_at`, the time of the request. `switched_by` names the last
     operation that saw the host off.
     """
-    record = host.power
+    record = POWER_RECORD.of(host)
     if not record.off_at:
         return False
     for operation in coordinator.records.operations():
@@ -447,9 +452,10 @@ def _was_switched_off(coordinator: Coordinator, host: HostRecord) -> bool:
     return False
 
 
-def _reboots_with(other_host: HostRecord, host: HostRecord) -> bool:
+def _reboots_with(coordinator: Coordinator, other_host: HostRecord, host: HostRecord) -> bool:
     """Return whether a reboot operation is rebooting two different hosts at the same time."""
-    return other_host.name != host.name and other_host.reboot.step == "rebooting" and host.reboot.step == "rebooting"
+    steps = {feature.absence(coordinator, candidate).reboot_step for candidate in (host, other_host)}
+    return other_host.name != host.name and steps == {"rebooting"}
 
 
 def _reboot_timeout(coordinator: Coordinator, host: HostRecord, on_at: float, boot_timeout_s: float) -> float | None:
@@ -460,14 +466,14 @@ def _reboot_timeout(coordinator: Coordinator, host: HostRecord, on_at: float, bo
         return None
     if timeout_s := _timeout_of_reboot_operation(coordinator, host, vanished):
         return timeout_s
-    if host.power.announced == "reboot":
+    if POWER_RECORD.of(host).announced == "reboot":
         return boot_timeout_s
     return None
 
 
 def _timeout_of_reboot_operation(coordinator: Coordinator, host: HostRecord, vanished: float) -> float | None:
     """Return the timeout of the reboot operation during which the host vanished, or None."""
-    if host.reboot.step != "rebooting":
+    if feature.absence(coordinator, host).reboot_step != "rebooting":
         return None
     reboot = latest_operation(coordinator, host.name, "reboot")
     if reboot is None:

@@ -29,6 +29,7 @@ from kubefort_coordinator.features.power import (
     view,
 )
 from kubefort_coordinator.features.power.memory import PowerMemory
+from kubefort_coordinator.features.power.records import POWER_RECORD
 
 
 class Power(Feature):
@@ -63,6 +64,12 @@ class Power(Feature):
             case hooks.HostRemoved(host):
                 coordinator.memory(PowerMemory).readings.pop(host, None)
                 outage.BOOT_TABLE.delete(coordinator.records, host)
+
+    def absence(self, host: HostRecord, known: hooks.Absence) -> hooks.Absence:
+        record = POWER_RECORD.of(host)
+        return known._replace(
+            is_powered_off=bool(record.off_at), is_fenced=record.fence is not None, powered_on_at=record.on_at
+        )
 
     def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
         descriptions = {}

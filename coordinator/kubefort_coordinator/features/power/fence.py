@@ -22,6 +22,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, W
 from kubefort_coordinator.core.util.fan_out import fan_out
 from kubefort_coordinator.features.power import guards, operation
 from kubefort_coordinator.features.power.operation import POLL_INTERVAL_S, ConfirmOff, PowerOff, PowerOn, PowerPhase
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.features.power.switch import last_reading
 from kubefort_coordinator.lifecycle.nodes import drain
 from kubefort_coordinator.lifecycle.workloads import out_of_service
@@ -125,7 +126,7 @@ class RemovePods(AfterOff):
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         kubernetes = coordinator.kubernetes()
-        fence = coordinator.records.require_host(self.host).power.fence
+        fence = POWER_RECORD.of(coordinator.records.require_host(self.host)).fence
         taint = out_of_service.taint_of(await kubernetes.get("Node", self.host) or {})
         if taint is None or fence is None:
             raise Refused(f"node {self.host} has lost its out-of-service taint", f"run `kfctl node fence {self.host}`")
@@ -196,8 +197,8 @@ async def live_check(arguments: FenceArguments, coordinator: Coordinator) -> boo
         if not is_off:
             return False
 
-    fence = host.power.fence
-    is_fenced_by_operator = fence is not None and fence.pods_gone and bool(host.power.off_by)
+    fence = POWER_RECORD.of(host).fence
+    is_fenced_by_operator = fence is not None and fence.pods_gone and bool(POWER_RECORD.of(host).off_by)
     if not is_fenced_by_operator or not operation.is_settled(coordinator, host.name):
         return False
     node = await coordinator.kubernetes().get("Node", host.name) or {}

@@ -17,6 +17,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.concurrency import Needs, Time
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.power import switch
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.lifecycle.hosts import etcd_members, witnesses
 from kubefort_coordinator.lifecycle.workloads import out_of_service, volumes
 from kubefort_coordinator.lifecycle.workloads.eviction import full_name
@@ -125,7 +126,7 @@ def require_quorum_without(coordinator: Coordinator, host: HostRecord, etcd: Etc
 
     lost = {host.name}
     for member_host in coordinator.hosts.control_planes("etcd"):
-        if member_host.power.off_at or member_host.reboot.request:
+        if POWER_RECORD.of(member_host).off_at or member_host.reboot_request:
             lost.add(member_host.name)
     health_afterwards = [
         replace(health, healthy=False) if name in lost else health for name, health in etcd.members.items()

@@ -10,6 +10,7 @@ unreachable, or this host has booted since the last leader, and the BMC has not 
 import asyncio
 import contextlib
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from kubefort.system import file_status, files, log
 
 from kubefort_coordinator.core.clients.etcd.quorum import quorum
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.hooks import ReplicaAccess
+from kubefort_coordinator.core.hooks import Absence, ReplicaAccess
 from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state import audit
 from kubefort_coordinator.core.state.records import opening
@@ -29,6 +30,7 @@ from kubefort_coordinator.core.state.store.sqlite import copy_database
 from kubefort_coordinator.features.power import guards, outage, switch
 from kubefort_coordinator.features.power.bmc.call import PowerError
 from kubefort_coordinator.features.power.evidence import switched_off
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.lifecycle.backups import backup_file
 
 LOG = log.get("election")
@@ -52,6 +54,7 @@ class LostQuorum:
     """
 
     directory: Path
+    absence: Callable[[HostRecord], Absence]
     _next_attempt_at: float | None = None
     _has_worked: bool = False
     _lost_power: dict[str, bool] = field(default_factory=dict)
@@ -149,10 +152,10 @@ class LostQuorum:
 
     def _may_start(self, host: HostRecord) -> bool:
         """Return whether the host has lost power, and nothing in its record says to leave it off."""
-        record = host.power
+        record = POWER_RECORD.of(host)
         if switched_off(host, since=time.time()) or record.held_off:
             return False
-        if host.leaving or host.reboot.step == "updating":
+        if host.leaving or self.absence(host).reboot_step == "updating":
             return False
         has_old_pods = record.fence is not None and not record.fence.pods_gone
         return not has_old_pods and self._lost_power.get(host.name, False)
@@ -187,7 +190,8 @@ async def local_power(state_dir: Path, name: str, *, on: bool, force: bool) -> P
         host = coordinator.records.require_host(name)
         if not on:
             return await guards.require_reading(coordinator, host, "status")
-        if host.power.fence and not host.power.fence.pods_gone and not force:
+        fence = POWER_RECORD.of(host).fence
+        if fence and not fence.pods_gone and not force:
             raise guards.still_fencing(name, "its pods cannot be listed without a leader")
         with audit.local_command(state_dir, "PowerOn", host=name):
             return await switch.switch(coordinator, host, on=True)

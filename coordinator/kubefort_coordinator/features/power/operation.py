@@ -13,13 +13,17 @@ from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.features.power import evidence, guards, switch
 from kubefort_coordinator.features.power.memory import PowerMemory
+from kubefort_coordinator.features.power.records import POWER_RECORD
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT
 
 POLL_INTERVAL_S = 1.0
 
 
 def save(coordinator: Coordinator, name: str, **changes: object) -> None:
     """Set fields of the host's current PowerRecord."""
-    coordinator.publisher.update_host(name, power=replace(coordinator.records.require_host(name).power, **changes))
+    coordinator.publisher.update_part(
+        name, POWER_RECORD, replace(POWER_RECORD.of(coordinator.records.require_host(name)), **changes)
+    )
 
 
 @dataclass(frozen=True)
@@ -38,7 +42,7 @@ class PowerPhase(Phase):
     def has_cycled(self, coordinator: Coordinator) -> bool:
         """Return whether this is a cycle that has seen the host off, so that only "on" is left after a resume."""
         record = self.operation(coordinator)
-        has_seen_it_off = coordinator.records.require_host(self.host).power.switched_by == record.state.id
+        has_seen_it_off = POWER_RECORD.of(coordinator.records.require_host(self.host)).switched_by == record.state.id
         return has_seen_it_off and record.arguments.get("action") == "cycle"
 
 
@@ -83,7 +87,7 @@ class PowerOff(PowerPhase):
     async def _cut_for_operator(self, coordinator: Coordinator, host: HostRecord, requester: str) -> None:
         """Cut the power, unless etcd would lose its quorum and `force` is not set."""
         reading = await guards.require_reading(coordinator, host, "off")
-        off_by = requester if self.stays_off else host.power.off_by
+        off_by = requester if self.stays_off else POWER_RECORD.of(host).off_by
         if reading.state == "off":
             save(coordinator, self.host, off_at=coordinator.clock(), off_by=off_by)
             return
@@ -159,7 +163,7 @@ class PowerOn(PowerPhase):
 
     def _record_power_on(self, coordinator: Coordinator) -> None:
         """Store that the host is on. An operator's request also clears what would limit unattended power-ons."""
-        record = coordinator.records.require_host(self.host).power
+        record = POWER_RECORD.of(coordinator.records.require_host(self.host))
         # A host that was running does not boot, so a failure right afterwards must not count as a slow boot.
         was_running = coordinator.sessions.session(self.host).connections > 0 and not record.off_at
         on_at = record.on_at if was_running else coordinator.clock()
@@ -167,12 +171,14 @@ class PowerOn(PowerPhase):
             record = replace(record, off_at=0.0, on_at=on_at)
         else:
             record = PowerRecord(fence=record.fence, switched_by=record.switched_by, on_at=on_at)
-        coordinator.publisher.update_host(self.host, power=record)
+            coordinator.publisher.update_part(self.host, LEFT_OUT, None)
+        coordinator.publisher.update_part(self.host, POWER_RECORD, record)
 
 
 async def _require_pods_gone(coordinator: Coordinator, host: HostRecord) -> None:
     """Raise Refused if the host is fenced, and its node may still have old pods or volumes."""
-    if host.power.fence is None or host.power.fence.pods_gone:
+    fence = POWER_RECORD.of(host).fence
+    if fence is None or fence.pods_gone:
         return
     try:
         leftover = await guards.left_on_node(coordinator, host.name)
@@ -229,7 +235,7 @@ async def live_check(arguments: PowerArguments, coordinator: Coordinator) -> boo
     """Raise Refused if the host cannot be switched now. Return whether the operation would change nothing."""
     check(arguments, coordinator)
     host = coordinator.records.require_host(arguments.host)
-    power_record = host.power
+    power_record = POWER_RECORD.of(host)
     powers_on = arguments.action != "off"  # a cycle does too
     if powers_on and not arguments.force:
         await _require_pods_gone(coordinator, host)
@@ -254,7 +260,7 @@ def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
     """Return the risk of resuming a stopped power or fence operation."""
     host = coordinator.records.host(stopped.hosts[0])
     action = stopped.arguments.get("action")
-    has_seen_it_off = host is not None and host.power.switched_by == stopped.state.id
+    has_seen_it_off = host is not None and POWER_RECORD.of(host).switched_by == stopped.state.id
     only_powers_on = action == "on" or (action == "cycle" and has_seen_it_off)
     if only_powers_on:
         return "none"

@@ -13,6 +13,7 @@ from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.runner import Runner
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.power.guards import has_reported, operation_on
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.lifecycle.workloads import out_of_service
 
 KUBELET_TIMEOUT_S = 5.0
@@ -21,7 +22,7 @@ UNVERIFIED_S = 120.0
 
 
 def _is_off_or_fenced(host: HostRecord | None) -> bool:
-    return host is not None and bool(host.power.off_at or host.power.fence)
+    return host is not None and bool(POWER_RECORD.of(host).off_at or POWER_RECORD.of(host).fence)
 
 
 async def check(coordinator: Coordinator, name: str) -> None:
@@ -29,13 +30,13 @@ async def check(coordinator: Coordinator, name: str) -> None:
 
     Does nothing while an operation is switching the host.
     """
-    record = coordinator.records.require_host(name).power
+    record = POWER_RECORD.of(coordinator.records.require_host(name))
     if operation_on(coordinator, name) or coordinator.records.is_unconfirmed():
         return
     # The host must be connected too, because the times alone mislead if the clock is set back.
     is_connected = coordinator.sessions.session(name).connections > 0
     if record.off_at and is_connected and has_reported(coordinator, name, record.off_at):
-        coordinator.publisher.update_host(name, power=replace(record, off_at=0.0, off_by="", held_off=False))
+        coordinator.publisher.update_part(name, POWER_RECORD, replace(record, off_at=0.0, off_by="", held_off=False))
     if record.fence is not None:
         await _lift_fence_if_back(coordinator, name, record.fence)
 
@@ -72,12 +73,12 @@ async def _lift_fence_if_back(coordinator: Coordinator, name: str, fence: Fence)
             return
 
     # Another fence may have begun during the requests above.
-    if operation_on(coordinator, name) or coordinator.records.require_host(name).power.fence != fence:
+    if operation_on(coordinator, name) or POWER_RECORD.of(coordinator.records.require_host(name)).fence != fence:
         return
     await out_of_service.set_taint(kubernetes, node, present=False)
-    record = coordinator.records.require_host(name).power
+    record = POWER_RECORD.of(coordinator.records.require_host(name))
     if record.fence == fence:
-        coordinator.publisher.update_host(name, power=replace(record, fence=None))
+        coordinator.publisher.update_part(name, POWER_RECORD, replace(record, fence=None))
         coordinator.timers.reset("returned", name)
         coordinator.events.record(name, "Unfenced", f"{name} is back, and is no longer fenced")
 

@@ -14,6 +14,7 @@ from kubefort.model.reports.overview import Absence, HostPower
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.settings.power import PowerFailure, PowerReading, PowerState
 from kubefort.model.text import format_names
+from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
@@ -21,6 +22,8 @@ from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util import background
 from kubefort_coordinator.features.power import switch
 from kubefort_coordinator.features.power.memory import PowerMemory
+from kubefort_coordinator.features.power.records import POWER_RECORD
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT
 
 AT_ONCE = 8
 """The most BMCs that `Readings`, or all checks together, read at a time. Each takes a process."""
@@ -54,15 +57,18 @@ def _reading_since_disconnect(coordinator: Coordinator, host: HostRecord, max_ag
 
 def of_host(coordinator: Coordinator, host: HostRecord) -> HostPower | None:
     """Return what is known about a host that is fenced, or that has a BMC and is disconnected. Otherwise None."""
-    if host.bmc is None and host.power.fence is None:
+    record = POWER_RECORD.of(host)
+    if host.bmc is None and record.fence is None:
         return None
+    if left_out := LEFT_OUT.of(host):
+        record = replace(record, before_restore=True, superseded=left_out.superseded)
     if coordinator.sessions.session(host.name).connections:
-        return HostPower(record=host.power) if host.power.fence else None
+        return HostPower(record=record) if record.fence else None
     reading = _reading_since_disconnect(coordinator, host, MAX_AGE_S) or PowerReading()
-    absence = _reason_for_absence(host.power, reading.host_state, coordinator.clock())
+    absence = _reason_for_absence(record, reading.host_state, coordinator.clock())
     has_bmc = host.bmc is not None
     refusal = coordinator.memory(PowerMemory).fence_refusals.get(host.name)
-    return HostPower(absence, has_bmc, reading, host.power, refusal)
+    return HostPower(absence, has_bmc, reading, record, refusal)
 
 
 def _reason_for_absence(record: PowerRecord, state: PowerState, now: float) -> Absence | None:

@@ -1,6 +1,7 @@
 """What reboots add to the core."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
@@ -8,8 +9,11 @@ from msgspec.structs import replace
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature
+from kubefort_coordinator.core.hooks import Absence
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.reboot import daemon_pods, operation
 from kubefort_coordinator.features.reboot.problems import of_cluster, of_host, required_reboots
+from kubefort_coordinator.features.reboot.records import REBOOT
 from kubefort_coordinator.features.reboot.schedule import due
 
 
@@ -18,6 +22,17 @@ class Reboots(Feature):
     schedule = {operation.OPERATION_TYPE.name: due}
     controllers = (daemon_pods.DaemonPodsAfterBoot,)
     disconnecting_phases = (operation.RebootNodes.name,)
+
+    def absence(self, host: HostRecord, known: Absence) -> Absence:
+        step = REBOOT.of(host).step
+        return known if step in ("pending", "done") else known._replace(reboot_step=step)
+
+    def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
+        return {
+            host.name: {"reboot_unresolved": True}
+            for host in hosts
+            if REBOOT.of(host).is_unresolved(coordinator.sessions.session(host.name).status)
+        }
 
     def describe_cluster(self, coordinator: Coordinator, overview: Overview) -> Overview:
         problems = of_cluster(overview, required_reboots(coordinator))

@@ -43,13 +43,15 @@ from kubefort_coordinator.core.engine.phase import (
     operation_id,
     wait_concurrently,
 )
-from kubefort_coordinator.core.state.records.documents import OperationRecord, RebootState
+from kubefort_coordinator.core.state.records.documents import OperationRecord
+from kubefort_coordinator.features.reboot.records import RebootState, save, state_of
 from kubefort_coordinator.lifecycle import rollout
 from kubefort_coordinator.lifecycle.hosts import etcd_members, host_health
 from kubefort_coordinator.lifecycle.objects import writes
 from kubefort_coordinator.lifecycle.rollout import cordon, detach, drain
 from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
 from kubefort_coordinator.lifecycle.rollout.cordon import return_to_service
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.evict import require_evictable
 from kubefort_coordinator.lifecycle.rollout.rules.drain import refusals_without_drain
 from kubefort_coordinator.lifecycle.rollout.rules.reader import read_pods_on
@@ -63,7 +65,7 @@ RESUME_WINDOW_S = 86400.0
 
 def phases(arguments: RebootArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     def is_done(name: str) -> bool:
-        return coordinator.records.require_host(name).reboot.step == "done"
+        return state_of(coordinator.records.require_host(name)).step == "done"
 
     def hosts_to_drain() -> list[str]:
         return [name for name in arguments.hosts if not is_done(name)]
@@ -178,8 +180,8 @@ def replan(arguments: RebootArguments, coordinator: Coordinator) -> RebootArgume
 def begin(arguments: RebootArguments, coordinator: Coordinator) -> None:
     coordinator.publisher.update_cluster(health_baseline=None)
     for name in arguments.hosts:
-        before = coordinator.records.require_host(name).reboot
-        coordinator.publisher.update_host(name, reboot=RebootState(unresolved=before.unresolved, ended=before.ended))
+        before = state_of(coordinator.records.require_host(name))
+        save(coordinator, name, RebootState(unresolved=before.unresolved, ended=before.ended))
 
 
 def ended(coordinator: Coordinator) -> None:
@@ -187,8 +189,7 @@ def ended(coordinator: Coordinator) -> None:
     rollout.ended(coordinator)
     for host in coordinator.hosts.members():
         coordinator.timers.reset("reboot", host.name)
-        if host.reboot.request is not None:
-            coordinator.publisher.update_host(host.name, reboot=replace(host.reboot, request=None))
+        coordinator.publisher.update_host(host.name, reboot_request=None)
 
 
 def title(arguments: RebootArguments) -> str:
@@ -248,9 +249,9 @@ class RebootNodes(BatchPhase):
         names = []
         for name in self.hosts:
             host = coordinator.records.require_host(name)
-            if host.reboot.step == "done":
+            if state_of(host).step == "done":
                 continue
-            is_out_of_service = host.cordon is not None and cordon.is_away(coordinator, host)
+            is_out_of_service = CORDON.of(host) is not None and cordon.is_away(coordinator, host)
             if not is_out_of_service:
                 names.append(name)
         return tuple(names)
@@ -267,7 +268,7 @@ class RebootNodes(BatchPhase):
 
         warnings = []
         for name in self.hosts:
-            state = coordinator.records.require_host(name).reboot
+            state = state_of(coordinator.records.require_host(name))
             has_rebooted = bool(state.boot_id)
             if has_rebooted and state.unresolved:
                 warnings.append(f"{name} still requires a reboot: {', '.join(state.unresolved)}")
@@ -286,7 +287,7 @@ class RebootNodes(BatchPhase):
             "rebooted": self._finish,
         }
         while True:
-            state = coordinator.records.require_host(name).reboot
+            state = state_of(coordinator.records.require_host(name))
             if state.step == "done":
                 return None
             if wait := await handlers[state.step](coordinator, name, state):
@@ -489,7 +490,9 @@ def _can_be_power_cycled(coordinator: Coordinator, name: str) -> bool:
 
 def _was_powered_on_during_step(coordinator: Coordinator, name: str) -> bool:
     """Return whether Kubefort has powered the host on since the current step of its reboot began."""
-    since_power_on_s = coordinator.clock() - coordinator.records.require_host(name).power.on_at
+    since_power_on_s = (
+        coordinator.clock() - feature.absence(coordinator, coordinator.records.require_host(name)).powered_on_at
+    )
     return since_power_on_s < coordinator.timers.elapsed("reboot", name)
 
 
@@ -512,5 +515,5 @@ async def _prepare_etcd_for_reboot(coordinator: Coordinator, name: str) -> bool:
 
 def _save_state(coordinator: Coordinator, name: str, state: RebootState) -> None:
     """Store the host's new reboot state, and restart the timer of its current step."""
-    coordinator.publisher.update_host(name, reboot=state)
+    save(coordinator, name, state)
     coordinator.timers.reset("reboot", name)

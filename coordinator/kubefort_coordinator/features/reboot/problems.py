@@ -9,6 +9,7 @@ from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import HostOverview, Overview
 
 from kubefort_coordinator.core.context import Coordinator
+from kubefort_coordinator.features.reboot.records import state_of
 from kubefort_coordinator.lifecycle.health.diagnosis.groups import EXAMPLES
 from kubefort_coordinator.lifecycle.health.diagnosis.operations import is_open, resume_fixes_of
 
@@ -26,7 +27,7 @@ def required_reboots(coordinator: Coordinator) -> dict[str, Sequence[str]]:
     causes_by_host: dict[str, Sequence[str]] = {}
     for host in coordinator.records.hosts():
         status = coordinator.sessions.status_of(host.name)
-        if status and status.reboot_required and not host.reboot.is_unresolved(status):
+        if status and status.reboot_required and not state_of(host).is_unresolved(status):
             causes_by_host[host.name] = status.reboot_required
     return causes_by_host
 

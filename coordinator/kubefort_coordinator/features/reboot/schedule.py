@@ -14,6 +14,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE, RebootSchedule
 from kubefort_coordinator.core import clocks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
+from kubefort_coordinator.features.reboot.records import state_of
 from kubefort_coordinator.lifecycle.hosts import host_health
 from kubefort_coordinator.lifecycle.rollout import health_gates, node_zones
 from kubefort_coordinator.lifecycle.rollout.order import rollout_order
@@ -41,10 +42,10 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
         return None
 
     # The hosts that were handled longest ago go first, because a window may be too short for all.
-    members = sorted(coordinator.hosts.members(), key=lambda host: host.reboot.ended)
+    members = sorted(coordinator.hosts.members(), key=lambda host: state_of(host).ended)
     waiting = []
     for host in members:
-        was_handled_in_window = host.reboot.ended >= window_start.timestamp()
+        was_handled_in_window = state_of(host).ended >= window_start.timestamp()
         if not was_handled_in_window and (schedule.update or _needs_reboot(coordinator, host)):
             waiting.append(host.name)
     if not waiting or clocks.compare(coordinator).differ:
@@ -52,7 +53,7 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
     if not await _is_healthy(coordinator, members):
         return None
     await node_zones.refresh(coordinator)
-    handled = [host.name for host in members if host.reboot.ended >= window_start.timestamp()]
+    handled = [host.name for host in members if state_of(host).ended >= window_start.timestamp()]
     return _next_batch(coordinator, schedule, waiting, handled)
 
 
@@ -89,7 +90,7 @@ def _next_batch(
 def _needs_reboot(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether the host asks for a reboot, for a reason that it did not have right after its last one."""
     status = coordinator.sessions.session(host.name).status
-    return status is not None and bool(status.reboot_required) and not host.reboot.is_unresolved(status)
+    return status is not None and bool(status.reboot_required) and not state_of(host).is_unresolved(status)
 
 
 async def _is_healthy(coordinator: Coordinator, members: list[HostRecord]) -> bool:

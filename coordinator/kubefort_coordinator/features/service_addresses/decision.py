@@ -27,6 +27,7 @@ from kubefort_coordinator.features.service_addresses.allocation import Allocatio
 from kubefort_coordinator.features.service_addresses.client import Endpoints, LoadBalancerService, NodeState
 from kubefort_coordinator.features.service_addresses.placement import Demand, EligibleNode, place, spread
 from kubefort_coordinator.features.service_addresses.progress import CachedPeers, Lapse, ServiceProgress
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 
 _ZONE = "topology.kubernetes.io/zone"
 _Subnets = tuple[str, ...]
@@ -103,7 +104,7 @@ def decide(
     progress.changed = {address: time for address, time in progress.changed.items() if address in allocation.owners}
     if is_complete:
         # Tell the drains of these hosts that other nodes have been chosen for their addresses.
-        progress.leaving = frozenset(host.name for host in hosts if host.cordon is not None)
+        progress.leaving = frozenset(host.name for host in hosts if CORDON.of(host) is not None)
     return allocation.addresses
 
 
@@ -358,7 +359,7 @@ def _track_lapses(
     lapses: dict[str, Lapse] = {}
     for host in hosts:
         node = nodes.get(host.name)
-        if node is None or host.cordon is not None:
+        if node is None or CORDON.of(host) is not None:
             continue
         lapse = progress.lapses.get(host.name)
         fails_with_addresses = not node.ready and host.address in in_use
@@ -407,7 +408,7 @@ def _eligible_nodes(
             ready=counts_as_ready,
             steady=applies_new_specs and lapse is None,
             cordoned=node.cordoned,
-            leaving=host.cordon is not None,
+            leaving=CORDON.of(host) is not None,
             reserve=node.excluded,
             rack=rack,
         )

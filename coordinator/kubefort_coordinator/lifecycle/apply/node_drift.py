@@ -15,6 +15,7 @@ from kubefort.model.text import format_names
 from kubefort.system.retry import within
 from msgspec.structs import replace
 
+from kubefort_coordinator.core import feature
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle.apply.differences import Changes
@@ -97,7 +98,7 @@ def add_repairs(changes: Changes, coordinator: Coordinator) -> list[str]:
             continue
         planned = planned_hosts.get(host.name, host)
         labels = _lost_labels(host, planned, live)
-        taints = _lost_taints(host, planned, live)
+        taints = _lost_taints(host, planned, live, is_fenced=feature.absence(coordinator, host).is_fenced)
         if (labels or taints) and _is_staying(host, coordinator):
             change = node_changes.get(host.name, NodeChange())
             node_changes[host.name] = replace(change, restored_labels=labels, restored_taints=taints)
@@ -140,12 +141,12 @@ def _lost_labels(host: HostRecord, planned: HostRecord, live: _LiveNode) -> dict
     return lost
 
 
-def _lost_taints(host: HostRecord, planned: HostRecord, live: _LiveNode) -> tuple[Taint, ...]:
+def _lost_taints(host: HostRecord, planned: HostRecord, live: _LiveNode, *, is_fenced: bool) -> tuple[Taint, ...]:
     """Return the taints that the Node lacks, of those that the host has now and still has as `planned`."""
     lost = []
     for taint in lasting(host.node_taints):
         is_removed_on_purpose = host.untainted and is_role_taint(as_object(taint))
-        is_replaced_by_fence = host.power.fence is not None and taint.key == out_of_service.KEY
+        is_replaced_by_fence = is_fenced and taint.key == out_of_service.KEY
         if is_removed_on_purpose or is_replaced_by_fence:
             continue
         if taint in planned.node_taints and taint not in live.taints:

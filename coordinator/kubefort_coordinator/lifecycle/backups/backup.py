@@ -22,7 +22,7 @@ from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE
 from kubefort_coordinator.lifecycle.backups import backup_file, snapshots
 from kubefort_coordinator.lifecycle.backups.backup_file import DATABASE, MIGRATED, REPLICA
-from kubefort_coordinator.lifecycle.backups.records import SnapshotRecord
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT, LeftOut, SnapshotRecord
 
 
 class EncryptedSnapshot(NamedTuple):
@@ -306,6 +306,6 @@ def _mark_host_restored(records: Records, host: HostRecord, *, may_have_old_stat
     """
     spec = records.spec(host.name)
     generation = spec.generation if spec else host.restored_generation
-    superseded = host.power.superseded or may_have_old_state
-    power = msgspec.structs.replace(host.power, before_restore=True, superseded=superseded)
-    records.put_host(msgspec.structs.replace(host, restored_generation=generation, power=power))
+    superseded = may_have_old_state or LEFT_OUT.of(host) == LeftOut(superseded=True)
+    host = LEFT_OUT.put(host, LeftOut(superseded=superseded))
+    records.put_host(msgspec.structs.replace(host, restored_generation=generation))

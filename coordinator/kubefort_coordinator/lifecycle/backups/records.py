@@ -1,10 +1,12 @@
 """The stored record of an etcd snapshot."""
 
 from kubefort.errors import Refused
+from kubefort.model.document import Document
 from kubefort.model.hosts.spec import Artifact
 from kubefort.model.reports.overview import SnapshotOverview
 
 from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.host_part import HostPart
 from kubefort_coordinator.core.state.records.table import Table
 
 SNAPSHOT_SUFFIX = ".tar"
@@ -48,3 +50,15 @@ def require_snapshot(records: Records, name: str) -> SnapshotRecord:
     if record is None:
         raise Refused(f"there is no snapshot {name}", "run `kfctl etcd snapshot list` to list the snapshots")
     return record
+
+
+class LeftOut(Document, frozen=True):
+    """The host has not connected since a restore, so nothing unattended switches its power.
+
+    `superseded`: that restore replaced the coordinator, and the host may still have the old one, or the old etcd.
+    """
+
+    superseded: bool = False
+
+
+LEFT_OUT = HostPart[LeftOut | None]("leftOut", LeftOut, None)

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from functools import partial
 
 from kubefort import findings
 from kubefort.model.reports import fixes
@@ -15,6 +16,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.state.records.changes import ClusterChanges, HostChanges
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
+from kubefort_coordinator.core.state.records.host_part import HOST_PARTS
 
 POLL_INTERVAL_S = 15.0
 CONTROLLER_MANAGER = "kube-controller-manager"
@@ -47,22 +49,9 @@ def _corrected_host_times(host: HostRecord, now: float) -> HostChanges:
     """Return the fields of a host's record that hold times of past actions, with none in the future."""
     # A host replaces certificates from the future by itself. A new time would renew them on all hosts at once.
     renew_before = _NEVER if _is_in_future(host.renew_before, now) else host.renew_before
-    power = host.power
-    fence = power.fence
-    if fence is not None:
-        fence = replace(fence, at=_clamp_to_now(fence.at, now))
-    return {
-        "renew_before": renew_before,
-        "reboot": replace(host.reboot, ended=_clamp_to_now(host.reboot.ended, now)),
-        "power": replace(
-            power,
-            off_at=_clamp_to_now(power.off_at, now),
-            on_at=_clamp_to_now(power.on_at, now),
-            powered_on_at=_clamp_to_now(power.powered_on_at, now),
-            announced_at=_clamp_to_now(power.announced_at, now),
-            fence=fence,
-        ),
-    }
+    for part in HOST_PARTS:
+        host = part.put(host, part.with_times(part.of(host), partial(_clamp_to_now, now=now)))
+    return {"renew_before": renew_before, "parts": host.parts}
 
 
 def correct_records(coordinator: Coordinator) -> None:

@@ -19,6 +19,7 @@ from kubefort_coordinator.lifecycle.addons.memory import CoreObjects
 from kubefort_coordinator.lifecycle.health import cluster
 from kubefort_coordinator.lifecycle.health.cluster import Background
 from kubefort_coordinator.lifecycle.health.connectivity import check, objects, reporting
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON, needed_steps
 
 POLL_S = 3.0
 READ_S = 45.0
@@ -180,7 +181,7 @@ class Applications(Controller):
         overloaded = set()
         for name in recently_too_slow:
             status = coordinator.sessions.session(name).status
-            cordon = coordinator.records.require_host(name).cordon
+            cordon = CORDON.of(coordinator.records.require_host(name))
             has_failed = any(fault.kind == "failed" for fault in connectivity.by_node[name].faults)
             needs_check = has_failed or bool(cordon and cordon.needs)
             if status and status.busy and not needs_check:
@@ -211,7 +212,7 @@ class Applications(Controller):
 
     def _nodes_to_check_again(self, names: list[str], results: Mapping[str, NodeCheckResult]) -> list[str]:
         """Return the nodes that stay cordoned until a check passes but have no result, and those with an open fault."""
-        cordoned = [host.name for host in self._coordinator.hosts.members() if host.cordon and host.cordon.needs]
+        cordoned = [host.name for host in self._coordinator.hosts.members() if needed_steps(host)]
         without_result = [name for name in cordoned if name not in results]
         with_open_fault = [name for name in names if name in results and results[name].open]
         return without_result + with_open_fault

@@ -6,6 +6,7 @@ from kubefort.kubeadm.names import CONTROL_PLANE_COMPONENTS
 from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.pki.ca import issued_before, key_id
 
+from kubefort_coordinator.core import feature
 from kubefort_coordinator.core.clients.kubernetes.client import readiness
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired import version_overrides
@@ -60,7 +61,7 @@ def health_blocker(coordinator: Coordinator, host: str) -> str | None:
 
 def _powered_off_blocker(coordinator: Coordinator, host: str) -> str | None:
     """Check that Kubefort has not cut the host's power. Its connection and its last status outlast that."""
-    if coordinator.records.require_host(host).power.off_at:
+    if feature.absence(coordinator, coordinator.records.require_host(host)).is_powered_off:
         return f"{host}, which was powered off; run `kfctl node power on {host}`"
     return None
 

@@ -21,6 +21,7 @@ from kubefort_coordinator.lifecycle.nodes import admission
 from kubefort_coordinator.lifecycle.objects import writes
 from kubefort_coordinator.lifecycle.rollout import cordon, detach, pods_gate
 from kubefort_coordinator.lifecycle.rollout.cordon import is_only_node
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.rules import drain as rules
 from kubefort_coordinator.lifecycle.rollout.rules import forecast, reader
 from kubefort_coordinator.lifecycle.rollout.rules.view import parse_pod
@@ -90,7 +91,7 @@ async def _admission_blocker(coordinator: Coordinator, name: str, step: hooks.Pl
     """Return what to wait for if a dry run cannot confirm that all pods of a node can be recreated, or None."""
     api = coordinator.kubernetes()
     pods = _not_ignored(await api.list("Pod", fields=f"spec.nodeName={name}"), step.settings)
-    cordon = coordinator.records.require_host(name).cordon
+    cordon = CORDON.of(coordinator.records.require_host(name))
     if cordon is not None and cordon.start is not None:  # a pod that came later is not evicted
         pods = [pod for pod in pods if cordon.start.lists(drain.uid_of(pod))]
     # DaemonSet pods end with a reboot, or are replaced by an upgrade. They count only at the start: later, a webhook

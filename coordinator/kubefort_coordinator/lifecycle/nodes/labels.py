@@ -11,6 +11,7 @@ from kubefort.model.settings.cluster import CONTROL_PLANE, NodePool, Taint
 from kubefort.model.versions import ROLE_KEY
 from msgspec.structs import replace
 
+from kubefort_coordinator.core import feature
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import cluster_of
 from kubefort_coordinator.core.engine import concurrency
@@ -131,7 +132,10 @@ def check_change(arguments: LabelArguments, coordinator: Coordinator) -> None:
         raise InvalidInput("no label or taint was specified", "pass disk=ssd to add a label, or disk- to remove it")
     taint_keys = {taint.key for taint in change.taints}
     taint_keys.update(removal.partition(":")[0] for removal in change.untaint)  # each is KEY or KEY:EFFECT
-    if out_of_service.KEY in taint_keys and coordinator.records.require_host(arguments.host).power.fence:
+    if (
+        out_of_service.KEY in taint_keys
+        and feature.absence(coordinator, coordinator.records.require_host(arguments.host)).is_fenced
+    ):
         raise Refused(
             f"cannot change the taint {out_of_service.KEY}: {arguments.host} is fenced",
             f"power on {arguments.host}; the taint is removed when the host is back",

@@ -11,6 +11,7 @@ from kubefort.model.reports.health import Finding
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.lifecycle.nodes.drain import is_cordoned
 from kubefort_coordinator.lifecycle.rollout import cordon
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 
 MAX_REPORTED = 10
 
@@ -19,10 +20,8 @@ async def problems(coordinator: Coordinator, hosts: Collection[str]) -> list[Fin
     """Return a finding for each of `hosts` that stays cordoned because an operation left it down or unhealthy."""
     names = []
     for host in cordon.left_cordoned(coordinator):
-        if host.name not in hosts or host.cordon is None:
-            continue
-        is_wanted_by_operator = host.cordon.keep or host.cordon.was_cordoned
-        if not is_wanted_by_operator and cordon.is_away(coordinator, host):
+        record = CORDON.of(host)
+        if host.name in hosts and record and record.is_temporary and cordon.is_away(coordinator, host):
             names.append(host.name)
 
     reports = []

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from kubefort.errors import KubefortError, Refused, Unavailable
@@ -67,7 +68,10 @@ class LeaderElection:
     _full_etcd: FullEtcd = field(default_factory=FullEtcd, init=False)
 
     def __post_init__(self) -> None:
-        self._outage_tasks = [make(self.directory) for installed in self.features for make in installed.outage_tasks]
+        absence = partial(feature.absence_by, self.features)
+        self._outage_tasks = [
+            make(self.directory, absence) for installed in self.features for make in installed.outage_tasks
+        ]
 
     def summary(self) -> str:
         """Return the status line that `systemctl status` shows."""

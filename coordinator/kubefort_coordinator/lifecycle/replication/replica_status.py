@@ -8,6 +8,7 @@ from kubefort.model.hosts.coordinators import ReplicaStatus
 from kubefort.system import file_status, paths
 
 from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT
 from kubefort_coordinator.lifecycle.replication.etcd_store import HEAD, PREFIX, Head
 
 
@@ -25,7 +26,7 @@ def describe(
     return ReplicaStatus(
         control_planes={host.name: host.address for host in control_planes},
         position=(cluster.term, cluster.store_epoch, head.last),
-        keep_off=tuple(host.name for host in control_planes if host.power.before_restore or not host.key_hashes),
+        keep_off=tuple(host.name for host in control_planes if LEFT_OUT.of(host) or not host.key_hashes),
         sees_leader=sees_leader,
         taking_over=file_status.exists(directory / paths.FORCE_TAKEOVER.name),
         host=next((host.name for host in control_planes if host.address == own_address), ""),

@@ -31,6 +31,7 @@ from kubefort_coordinator.lifecycle.hosts.host_health import OFFLINE_AFTER_S, no
 from kubefort_coordinator.lifecycle.objects import writes
 from kubefort_coordinator.lifecycle.rollout import detach
 from kubefort_coordinator.lifecycle.rollout.cordon import forget_drain
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.drain import POLL_INTERVAL_S
 from kubefort_coordinator.lifecycle.rollout.evict import Eviction
 from kubefort_coordinator.lifecycle.rollout.shift_traffic import HandOverVirtualIP
@@ -85,7 +86,7 @@ class DrainHost(Phase):
             return DONE
         if self.force and is_offline(coordinator, self.host):
             return DONE
-        if host.cordon is None:
+        if CORDON.of(host) is None:
             # The drain has not begun. Evict nothing for a removal that etcd would not allow.
             await self._require_member_removable(coordinator, host)
         eviction = Eviction(coordinator, self.host, self.settings, ends_pods=True)

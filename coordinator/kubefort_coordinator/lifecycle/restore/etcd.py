@@ -35,7 +35,13 @@ from kubefort_coordinator.core.engine.queue import RECONNECT_S
 from kubefort_coordinator.core.state.records.documents import HostRecord, OperationRecord
 from kubefort_coordinator.lifecycle.backups import etcd_data, snapshots
 from kubefort_coordinator.lifecycle.backups.phases import CopySnapshots
-from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE, SnapshotRecord, require_snapshot
+from kubefort_coordinator.lifecycle.backups.records import (
+    LEFT_OUT,
+    SNAPSHOT_TABLE,
+    LeftOut,
+    SnapshotRecord,
+    require_snapshot,
+)
 from kubefort_coordinator.lifecycle.backups.retention import BEFORE_RESTORE, next_name
 from kubefort_coordinator.lifecycle.backups.snapshot_contents import ca_digests
 from kubefort_coordinator.lifecycle.certificates.old_keys import DropOldCAs, ReencryptSecrets
@@ -551,7 +557,7 @@ def begin(arguments: RestoreArguments, coordinator: Coordinator) -> None:
     new_token(coordinator)
     for host in coordinator.records.control_plane_hosts():
         if not coordinator.sessions.session(host.name).connections:
-            coordinator.publisher.update_host(host.name, power=msgspec.structs.replace(host.power, before_restore=True))
+            coordinator.publisher.update_part(host.name, LEFT_OUT, LEFT_OUT.of(host) or LeftOut())
 
 
 def ended(coordinator: Coordinator) -> None:

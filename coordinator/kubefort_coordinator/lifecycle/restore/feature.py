@@ -10,6 +10,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import Phase
 from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.state.records.documents import HostRecord
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT, LeftOut
 from kubefort_coordinator.lifecycle.restore import (
     accept_data,
     accept_disks,
@@ -36,16 +37,20 @@ class Restore(Feature):
             return (learn_phases.KeepRunningNode(hosts=(point.host,)),)
         return ()
 
+    def notice(self, coordinator: Coordinator, event: hooks.Event) -> None:
+        if isinstance(event, hooks.HostConnected):
+            coordinator.publisher.update_part(event.host, LEFT_OUT, None)
+
     def describe_hosts(self, coordinator: Coordinator, hosts: Sequence[HostRecord]) -> Mapping[str, Mapping[str, Any]]:
         """Mark the hosts that a restore has left out, and that may still have the old coordinator or the old etcd."""
-        absent_since_restore = [host for host in hosts if host.power.before_restore]
+        absent_since_restore = [host for host in hosts if LEFT_OUT.of(host)]
         if not absent_since_restore:
             return {}
         is_restoring = _is_etcd_restore_unfinished(coordinator)
         return {
             host.name: {"left_out": True}
             for host in absent_since_restore
-            if host.power.superseded or (is_restoring and host.role == CONTROL_PLANE)
+            if LEFT_OUT.of(host) == LeftOut(superseded=True) or (is_restoring and host.role == CONTROL_PLANE)
         }
 
 

@@ -329,7 +329,7 @@ def _end_unfinished_operations(coordinator: Coordinator) -> None:
                 smoke_test=None,
                 self_upgrade=None,
                 containerd="",
-                reboot=replace(host.reboot, request=None),
+                reboot_request=None,
             )
         cluster = replace(record.cluster, kubernetes_version=cluster_version)
         coordinator.publisher.update_cluster(

@@ -14,9 +14,10 @@ from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.engine.phase import Paused
-from kubefort_coordinator.core.state.records.documents import Cordon, HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.core.util.timers import Purpose
 from kubefort_coordinator.lifecycle.rollout import pods_gate, records
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON, Cordon, needed_steps
 
 LOG = log.get("cordons")
 RETRY_INTERVAL_S = 5.0
@@ -80,8 +81,8 @@ def forget_stopped_drains(coordinator: Coordinator) -> None:
         if host.name in busy_hosts:
             continue
         forget_drain(coordinator, host.name)
-        if host.cordon is not None and host.cordon.start is not None:
-            coordinator.publisher.update_host(host.name, cordon=replace(host.cordon, start=None))
+        if record := CORDON.of(host):
+            coordinator.publisher.update_part(host.name, CORDON, replace(record, start=None))
 
 
 async def set_unschedulable(coordinator: Coordinator, name: str, *, unschedulable: bool) -> bool:
@@ -107,13 +108,13 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> st
     With `keep`, `release` leaves it cordoned. Raises the API client's errors if the node cannot be read.
     """
     is_cordoned = await _is_cordoned(coordinator, name)
-    record = coordinator.records.require_host(name).cordon
+    record = CORDON.of(coordinator.records.require_host(name))
     if record is None:
         record = Cordon(was_cordoned=bool(is_cordoned), keep=keep)
-        coordinator.publisher.update_host(name, cordon=record)
+        coordinator.publisher.update_part(name, CORDON, record)
     elif keep and not record.keep:
         record = replace(record, keep=True)
-        coordinator.publisher.update_host(name, cordon=record)
+        coordinator.publisher.update_part(name, CORDON, record)
     is_node_missing = is_cordoned is None
     if is_node_missing or is_cordoned:
         return None
@@ -124,7 +125,7 @@ async def hold(coordinator: Coordinator, name: str, *, keep: bool = False) -> st
     with coordinator.publisher.transaction():
         # If the node was uncordoned during its drain, the pods that came meanwhile must leave too. Without `start`,
         # the drain lists the node's pods again.
-        coordinator.publisher.update_host(name, cordon=replace(record, start=None))
+        coordinator.publisher.update_part(name, CORDON, replace(record, start=None))
         coordinator.events.record(name, "Cordoned", f"node {name} was cordoned")
     return None
 
@@ -135,16 +136,16 @@ async def release(coordinator: Coordinator, name: str) -> None:
     for purpose in _CORDON_TIMERS:
         coordinator.timers.reset(purpose, name)
     host = coordinator.records.host(name)
-    if host is None or host.cordon is None:
+    record = CORDON.of(host) if host else None
+    if record is None:
         return
-    should_be_schedulable = not host.cordon.was_cordoned and not host.cordon.keep
-    needs_uncordon = should_be_schedulable and await _is_cordoned(coordinator, name)
+    needs_uncordon = record.is_temporary and await _is_cordoned(coordinator, name)
     if needs_uncordon:
         await coordinator.kubernetes().patch_node(name, {"spec": {"unschedulable": None}})
     with coordinator.publisher.transaction():
         if needs_uncordon:
             coordinator.events.record(name, "Uncordoned", f"node {name} was uncordoned")
-        coordinator.publisher.update_host(name, cordon=None)
+        coordinator.publisher.update_part(name, CORDON, None)
 
 
 async def release_in_rollout(coordinator: Coordinator, name: str) -> str | None:
@@ -209,18 +210,15 @@ async def release_leftovers(coordinator: Coordinator) -> None:
         if operation.state.id != rollout.state.id:
             names.difference_update(operation.hosts)
     for host in coordinator.records.hosts():
-        if host.cordon is not None and host.name in names and not is_away(coordinator, host):
+        if CORDON.of(host) is not None and host.name in names and not is_away(coordinator, host):
             with contextlib.suppress(KubefortError):  # its drain follows, so it may as well stay cordoned
                 await release(coordinator, host.name)
 
 
 def temporary_cordons(coordinator: Coordinator) -> set[str]:
     """Return the nodes that are cordoned only because an operation has stopped there."""
-    return {
-        host.name
-        for host in left_cordoned(coordinator)
-        if host.cordon is not None and not host.cordon.was_cordoned and not host.cordon.keep
-    }
+    records = {host.name: CORDON.of(host) for host in left_cordoned(coordinator)}
+    return {name for name, record in records.items() if record and record.is_temporary}
 
 
 def orphaned(coordinator: Coordinator) -> list[str]:
@@ -236,13 +234,12 @@ def left_cordoned(coordinator: Coordinator) -> list[HostRecord]:
     if coordinator.records.is_unconfirmed():
         return []
     busy_hosts = {name for operation in coordinator.records.running() for name in operation.hosts}
-    return [host for host in coordinator.records.hosts() if host.cordon is not None and host.name not in busy_hosts]
+    return [host for host in coordinator.records.hosts() if CORDON.of(host) is not None and host.name not in busy_hosts]
 
 
 def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether a stopped rollout left the host down or unhealthy. Its node can be Ready nevertheless."""
-    # The connectivity checks that the host must pass before it is uncordoned.
-    required_checks = host.cordon.needs if host.cordon else ()
+    required_checks = needed_steps(host)
     if required_checks and not coordinator.connectivity.passes(host.name, required_checks):
         return True
 
@@ -252,7 +249,7 @@ def is_away(coordinator: Coordinator, host: HostRecord) -> bool:
     if is_being_changed and observed_generation < coordinator.publisher.generation(host.name):
         return True  # its kubelet may still restart
 
-    is_rebooting = host.reboot.step not in ("pending", "done")
+    is_rebooting = feature.absence(coordinator, host).reboot_step is not None
     if not is_rebooting:
         return False
     if not session.connections or session.status is None or not session.status.healthy:

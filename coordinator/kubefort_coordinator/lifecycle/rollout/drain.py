@@ -13,6 +13,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase, Wait
 from kubefort_coordinator.lifecycle.hosts import etcd_members
 from kubefort_coordinator.lifecycle.rollout import cordon as cordons
 from kubefort_coordinator.lifecycle.rollout import pod_uptime, pods_gate
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.evict import Eviction
 
 POLL_INTERVAL_S = 0.5
@@ -48,10 +49,10 @@ class UncordonNode(Phase):
 
 async def _set_cordoned(coordinator: Coordinator, name: str, *, unschedulable: bool) -> Outcome:
     """Cordon or uncordon a node. The request overrides the earlier state that a running operation would restore."""
-    cordon = coordinator.records.require_host(name).cordon
+    cordon = CORDON.of(coordinator.records.require_host(name))
     if cordon is not None:
         cordon = msgspec.structs.replace(cordon, was_cordoned=unschedulable, keep=False, needs=())
-        coordinator.publisher.update_host(name, cordon=cordon)
+        coordinator.publisher.update_part(name, CORDON, cordon)
     node_exists = await cordons.set_unschedulable(coordinator, name, unschedulable=unschedulable)
     if not node_exists:
         raise Refused(f"node {name} not found", "run `kubectl get nodes` to list the nodes")

@@ -15,10 +15,10 @@ from kubefort.model.settings.rollout_defaults import DRAIN_TIMEOUT_S
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import OPERATION_ID, Paused, Replan
-from kubefort_coordinator.core.state.records.documents import DrainStart
 from kubefort_coordinator.lifecycle.rollout import change, cordon
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.rules import batches, drain, reader
-from kubefort_coordinator.lifecycle.rollout.rules.drain import DrainDecision, Hold, HoldReason, NodeDrain
+from kubefort_coordinator.lifecycle.rollout.rules.drain import DrainDecision, DrainStart, Hold, HoldReason, NodeDrain
 from kubefort_coordinator.lifecycle.rollout.rules.placement import Placement
 from kubefort_coordinator.lifecycle.rollout.rules.view import PodView, View
 from kubefort_coordinator.lifecycle.rollout.tracker import Tracker, Trackers
@@ -103,7 +103,7 @@ class Eviction:
 
     async def _wait_before_cordon(self) -> str | None:
         """Leave a host in service while a last ready pod would hold its drain anyway. Return what to wait for."""
-        if not self.in_rollout or self.coordinator.records.require_host(self.name).cordon is not None:
+        if not self.in_rollout or CORDON.of(self.coordinator.records.require_host(self.name)) is not None:
             return None
         progress = self._progress
         if self.coordinator.monotonic() < progress.next_attempt:
@@ -212,13 +212,13 @@ class Eviction:
 
     def _recorded_start(self) -> DrainStart | None:
         """Return what the drain found when it began, or None if it has yet to list the node's pods."""
-        record = self.coordinator.records.require_host(self.name).cordon
+        record = CORDON.of(self.coordinator.records.require_host(self.name))
         return record.start if record else None
 
     def _record_start(self, start: DrainStart) -> None:
-        record = self.coordinator.records.require_host(self.name).cordon
+        record = CORDON.of(self.coordinator.records.require_host(self.name))
         if record is not None:
-            self.coordinator.publisher.update_host(self.name, cordon=msgspec.structs.replace(record, start=start))
+            self.coordinator.publisher.update_part(self.name, CORDON, msgspec.structs.replace(record, start=start))
 
     def _note_pods_left(self, view: View, start: DrainStart) -> None:
         """Start the timeout again if a pod has left. What `on_timeout` removes is no progress."""
@@ -325,8 +325,8 @@ class Eviction:
             return None
         if await cordon.is_only_node(self.coordinator):
             return "the cluster has no other node"
-        other_hosts = (host for host in self.coordinator.records.hosts() if host.name != self.name)
-        will_node_return = any(host.cordon and not host.cordon.keep for host in other_hosts)
+        other_cordons = (CORDON.of(host) for host in self.coordinator.records.hosts() if host.name != self.name)
+        will_node_return = any(record and not record.keep for record in other_cordons)
         if will_node_return:
             return None
         return drain.missing_node(view, held)

@@ -23,6 +23,7 @@ from kubefort_coordinator.core.state.records.documents import HealthBaseline
 from kubefort_coordinator.lifecycle.hosts import host_health
 from kubefort_coordinator.lifecycle.rollout import cordon, health_gates, pod_uptime, pods_gate, records
 from kubefort_coordinator.lifecycle.rollout.api_metrics import Requests
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.node_sample import NodeSample
 from kubefort_coordinator.lifecycle.rollout.rules import batches, health, reader
 from kubefort_coordinator.lifecycle.rollout.rules.placement import Placement
@@ -125,7 +126,7 @@ def _has_begun(coordinator: Coordinator, hosts: Sequence[str]) -> bool:
     baseline = pods_gate.baseline(coordinator)
     if baseline is not None and not baseline.changed.keys().isdisjoint(hosts):
         return True
-    return any(coordinator.records.require_host(name).cordon for name in hosts)
+    return any(CORDON.of(coordinator.records.require_host(name)) for name in hosts)
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from kubefort_coordinator.core.engine.phase import OPERATION_ID, Phase
 from kubefort_coordinator.core.state.records.documents import OperationRecord
 from kubefort_coordinator.lifecycle.rollout import node_zones, records
 from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.gate import HealthGate, NextBatch, RecordProblems
 from kubefort_coordinator.lifecycle.rollout.tracker import Trackers
 
@@ -90,7 +91,7 @@ def _gate_to_repeat(stopped: OperationRecord, coordinator: Coordinator) -> int |
     for name in batch:
         host = coordinator.records.host(name)
         # The change of this batch is under way, and the gate might wait for the rest of that very change.
-        if host is not None and (host.attempt or host.cordon):
+        if host is not None and (host.attempt or CORDON.of(host)):
             return None
     return gates[-1]
 

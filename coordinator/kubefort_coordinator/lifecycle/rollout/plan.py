@@ -485,7 +485,8 @@ def warnings(options: RolloutOptions, coordinator: Coordinator) -> tuple[str, ..
     session = coordinator.sessions.session
     lines = [f"unreachable and skipped: {format_names(options.skipped)}"] if skipped else []
     absent = [name for name in options.hosts if name not in skipped and not session(name).connections]
-    if powered_off := [name for name in absent if coordinator.records.require_host(name).power.off_at]:
+    absent_hosts = [coordinator.records.require_host(name) for name in absent]
+    if powered_off := [host.name for host in absent_hosts if feature.absence(coordinator, host).is_powered_off]:
         lines.append(
             f"powered off: {format_names(powered_off)}; the rollout waits until you run `kfctl node power on HOST`"
         )

@@ -31,6 +31,7 @@ from kubefort_coordinator.lifecycle.hosts import etcd_members, host_health
 from kubefort_coordinator.lifecycle.objects.kube_proxy import UpdateKubeProxy
 from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents, ApplyObjects
 from kubefort_coordinator.lifecycle.rollout.cordon import return_to_service
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.rollout.drain import drain_host
 from kubefort_coordinator.lifecycle.upgrade.cluster_phases import (
     CommitVersion,
@@ -79,7 +80,7 @@ def make_plan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeR
     for host in coordinator.hosts.members():
         if host.name in arguments.skipped:
             continue
-        is_cordoned_by_upgrade = host.cordon is not None and host.node_upgrade is not None
+        is_cordoned_by_upgrade = CORDON.of(host) is not None and host.node_upgrade is not None
         if has_upgraded(coordinator, host, upgrade) or is_cordoned_by_upgrade:
             hosts.append(host)
 

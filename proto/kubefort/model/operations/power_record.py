@@ -68,6 +68,7 @@ class PowerRecord(Document, frozen=True):
         on_at: When Kubefort last powered the host on, for anyone. The host may still be booting.
         before_restore: The host has not connected since a restore. Nothing unattended switches it.
         superseded: That restore replaced the coordinator, and the host may still have the old one, or the old etcd.
+            Only an overview has these two fields. They are stored with the restore's records.
     """
 
     off_by: str = ""

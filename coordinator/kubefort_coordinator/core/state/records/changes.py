@@ -5,6 +5,7 @@ from typing import Literal, TypedDict
 from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
+    RebootSpec,
     RestoreCheck,
     SelfUpgradeSpec,
     SmokeTestSpec,
@@ -14,7 +15,6 @@ from kubefort.model.hosts.spec import (
 )
 from kubefort.model.hosts.status import Facts
 from kubefort.model.network.tunnel import TunnelUse
-from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.cluster import (
     Cluster,
     ComponentSettings,
@@ -31,12 +31,10 @@ from kubefort.model.settings.power import Bmc
 
 from kubefort_coordinator.core.state.records.documents import (
     Attempt,
-    Cordon,
     HealthBaseline,
     LabelsAndTaints,
     NodeUpgradeState,
     PoolLeftovers,
-    RebootState,
     Rotation,
     ServiceKeys,
     UpgradeRecord,
@@ -118,7 +116,6 @@ class HostChanges(TypedDict, total=False):
     node_upgrade: NodeUpgradeState | None
     smoke_test: SmokeTestSpec | None
     attempt: Attempt | None
-    cordon: Cordon | None
     certificate_not_after: float
     restarts: dict[str, str]
     paused_until: float
@@ -129,7 +126,7 @@ class HostChanges(TypedDict, total=False):
     restore_check: RestoreCheck | None
     self_upgrade: SelfUpgradeSpec | None
     self_upgrade_error: str
-    reboot: RebootState
+    reboot_request: RebootSpec | None
     overrides: dict[str, str]
     containerd: str
     adopted: bool
@@ -139,7 +136,7 @@ class HostChanges(TypedDict, total=False):
     previous_addresses: tuple[str, ...]
     awaits_peer_url: bool
     left_behind: bool
-    power: PowerRecord
+    parts: dict[str, object]
     bmc: Bmc | None
     pool: NodePool | None
     pool_leftovers: PoolLeftovers | None

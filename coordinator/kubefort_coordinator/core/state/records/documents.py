@@ -5,7 +5,6 @@ from typing import Literal
 from kubefort.kubeadm import node_pools
 from kubefort.model.access import OperatorRole
 from kubefort.model.document import Document
-from kubefort.model.hosts.connectivity import Step
 from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
@@ -18,11 +17,10 @@ from kubefort.model.hosts.spec import (
     VipAuthMode,
     VipKeyReference,
 )
-from kubefort.model.hosts.status import Facts, NodeStatus
+from kubefort.model.hosts.status import Facts
 from kubefort.model.network.service_addresses import ServiceAddress
 from kubefort.model.network.tunnel import TunnelUse
 from kubefort.model.operations.operation import OperationState
-from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.reports.overview import IdentityState, SigningRequest
 from kubefort.model.settings import defaults
 from kubefort.model.settings.cluster import (
@@ -135,60 +133,6 @@ class Attempt(Document, frozen=True):
     change: str
     previous: dict[str, object] = {}
     failure: str = ""
-
-
-class RebootState(Document, frozen=True):
-    """The progress of a host's current or last reboot; see kubefort_coordinator.features.reboot.operation.
-
-    Attributes:
-        request: What the host is asked to do now. Set only while the operation is running.
-        boot_id: The boot that is to end, or "" if no reboot has been decided.
-        unresolved: The reasons for which the host still required a reboot right after its last one.
-        ended: When the host was last done, in seconds since 1970.
-    """
-
-    step: Literal["pending", "updating", "updated", "rebooting", "rebooted", "done"] = "pending"
-    request: RebootSpec | None = None
-    boot_id: str = ""
-    unresolved: tuple[str, ...] = ()
-    ended: float = 0.0
-
-    def is_unresolved(self, status: NodeStatus | None) -> bool:
-        """Return whether the host requires a reboot, but only for reasons that its last reboot did not remove."""
-        if status is None or not status.reboot_required:
-            return False
-        return all(reason in self.unresolved for reason in status.reboot_required)
-
-
-class DrainStart(Document, frozen=True):
-    """What a drain found when it had cordoned its node. Workloads are named as "KIND NAMESPACE/NAME".
-
-    Attributes:
-        pods: The UIDs of the pods on the node, the ready ones first. The others count as newcomers.
-        replicated: The workloads that wanted several pods. A custom kind may not say so once a pod is gone.
-        fully_ready: Those of them that had all their pods ready.
-    """
-
-    pods: tuple[str, ...] = ()
-    replicated: tuple[str, ...] = ()
-    fully_ready: tuple[str, ...] = ()
-
-    def lists(self, uid: str) -> bool:
-        """Return whether a pod was on the node at the start."""
-        return uid in self.pods
-
-
-class Cordon(Document, frozen=True):
-    """A node that Kubefort cordoned. `was_cordoned`: it was cordoned already. `keep`: do not uncordon it.
-
-    `needs` are the steps of the connectivity check that must pass first, because one of them broke in a rollout.
-    `start` is what its drain found at the start, or None before that.
-    """
-
-    was_cordoned: bool = False
-    keep: bool = False
-    needs: tuple[Step, ...] = ()
-    start: DrainStart | None = None
 
 
 class LabelsAndTaints(Document, frozen=True):
@@ -396,6 +340,8 @@ class HostRecord(Document, frozen=True):
         pool_leftovers: Set from a change of `pool` until the Node has the new labels and taints.
         labels, taints: The host's own. `node_labels` and `node_taints` include those of its pool.
         defaults_version: Decides the host's flags and files; see kubefort.model.settings.defaults.
+        reboot_request: NodeSpec.reboot. It is set only while the operation that wants it runs.
+        parts: What the upper tiers keep about the host, as JSON data; see HostPart.
     """
 
     name: str
@@ -420,7 +366,6 @@ class HostRecord(Document, frozen=True):
     node_upgrade: NodeUpgradeState | None = None
     smoke_test: SmokeTestSpec | None = None
     attempt: Attempt | None = None
-    cordon: Cordon | None = None
     certificate_not_after: float = 0.0
     restarts: dict[str, str] = {}
     paused_until: float = 0.0
@@ -431,7 +376,7 @@ class HostRecord(Document, frozen=True):
     restore_check: RestoreCheck | None = None
     self_upgrade: SelfUpgradeSpec | None = None
     self_upgrade_error: str = ""
-    reboot: RebootState = RebootState()
+    reboot_request: RebootSpec | None = None
     overrides: dict[str, str] = {}
     containerd: str = ""
     adopted: bool = False
@@ -445,11 +390,11 @@ class HostRecord(Document, frozen=True):
     previous_addresses: tuple[str, ...] = ()
     awaits_peer_url: bool = False
     left_behind: bool = False
-    power: PowerRecord = PowerRecord()
     bmc: Bmc | None = None
     pool: NodePool | None = None
     pool_leftovers: PoolLeftovers | None = None
     defaults_version: int = defaults.FIRST
+    parts: dict[str, object] = {}
 
     @property
     def pool_name(self) -> str:

@@ -8,6 +8,7 @@ from kubefort.errors import InvalidInput, Refused
 from kubefort.system import files
 
 from kubefort_coordinator.core.state.records.access import Records
+from kubefort_coordinator.core.state.records.host_part import HOST_PARTS
 from kubefort_coordinator.core.state.records.table import TABLES
 from kubefort_coordinator.core.state.store import migrations
 from kubefort_coordinator.core.state.store.sqlite import SqliteStore, copy_database
@@ -60,6 +61,9 @@ def _read_all(records: Records) -> None:
     records.read_all()
     for table in TABLES:
         table.all(records)
+    for host in records.hosts():
+        for part in HOST_PARTS:
+            part.of(host)
 
 
 def _refusal(error: InvalidInput, writer: str) -> Refused:

@@ -44,6 +44,7 @@ from kubefort_coordinator.lifecycle.health.cluster import ready_client
 from kubefort_coordinator.lifecycle.health.connectivity import kubelets, objects
 from kubefort_coordinator.lifecycle.health.connectivity.verdict import ConnectivityEvidence, judge
 from kubefort_coordinator.lifecycle.health.nodes import pressures
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from kubefort_coordinator.lifecycle.workloads.controllers import pod_ready
 
 SAMPLE = 12
@@ -178,7 +179,7 @@ def _is_usable(coordinator: Coordinator, name: str) -> bool:
 def _is_in_service(coordinator: Coordinator, name: str, *, changing: bool) -> bool:
     """Return False for a host that an operation is working on."""
     host = coordinator.records.require_host(name)
-    return not changing or (host.cordon is None and host.attempt is None)
+    return not changing or (CORDON.of(host) is None and host.attempt is None)
 
 
 def in_service(coordinator: Coordinator) -> list[str]:

@@ -15,6 +15,7 @@ from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Pause, W
 from kubefort_coordinator.lifecycle.health.connectivity import check, reporting
 from kubefort_coordinator.lifecycle.rollout import cordon, pods_gate, records
 from kubefort_coordinator.lifecycle.rollout.batch_phase import BatchPhase
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON, needed_steps
 
 REUSE_S = 60.0
 """A node that was a peer in the check of the last batch is not checked again this soon."""
@@ -35,8 +36,8 @@ def _recent_results(coordinator: Coordinator, names: list[str]) -> dict[str, Nod
 def _worked_before_earlier_rollout(coordinator: Coordinator, name: str) -> tuple[Step, ...]:
     """Return what worked on a host before a rollout that has left it cordoned or half changed; otherwise ()."""
     host = coordinator.records.require_host(name)
-    if host.cordon and host.cordon.needs:
-        return host.cordon.needs
+    if steps := needed_steps(host):
+        return steps
     if host.attempt:
         for operation in reversed(coordinator.records.operations()):
             passed_steps = records.of(coordinator.records, operation.state.id).passed_steps
@@ -145,7 +146,11 @@ async def release_in_batch(coordinator: Coordinator, name: str) -> str | None:
     most IN_BATCH_S. Everything else is left to CheckConnectivity.
     """
     worked_in_batch = records.running(coordinator).passed_steps
-    if len(worked_in_batch) <= 1 or name not in worked_in_batch or not coordinator.records.require_host(name).cordon:
+    if (
+        len(worked_in_batch) <= 1
+        or name not in worked_in_batch
+        or not CORDON.of(coordinator.records.require_host(name))
+    ):
         return None
     waiting_for = await check_and_release(coordinator, {name: worked_in_batch[name]})
     waited_s = coordinator.timers.elapsed("pods-work", name, active=bool(waiting_for))
@@ -179,9 +184,9 @@ async def _release_or_hold(
         # That is not the node's fault, and the webhook that fails may need this node.
         await cordon.release_in_rollout(coordinator, name)
     else:
-        node_cordon = coordinator.records.require_host(name).cordon
+        node_cordon = CORDON.of(coordinator.records.require_host(name))
         if node_cordon is not None:
-            coordinator.publisher.update_host(name, cordon=replace(node_cordon, needs=needed))
+            coordinator.publisher.update_part(name, CORDON, replace(node_cordon, needs=needed))
     if fault is None:  # there is no result
         return f"the agent and the node {name} to be healthy, and the API to respond"
     problem = reporting.problem({name: fault})

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
+from kubefort.model.document import Document
 from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.text import quoted
 
 from kubefort_coordinator.core.clients.kubernetes.large import SAFE_TO_EVICT
-from kubefort_coordinator.core.state.records.documents import DrainStart
 from kubefort_coordinator.core.util.fan_out import in_turns
 from kubefort_coordinator.lifecycle.rollout.rules.view import PodView, View
 from kubefort_coordinator.lifecycle.workloads.owners import PodOwner
@@ -24,6 +24,24 @@ REPLACEMENT_S = 120.0
 """How long a last ready pod that may go waits all the same, while a replacement can still spare the downtime."""
 MAX_LISTED = 1000
 """The most pods that a DrainStart lists. A tenant can bind any number to a node, far more than its kubelet runs."""
+
+
+class DrainStart(Document, frozen=True):
+    """What a drain found when it had cordoned its node. Workloads are named as "KIND NAMESPACE/NAME".
+
+    Attributes:
+        pods: The UIDs of the pods on the node, the ready ones first. The others count as newcomers.
+        replicated: The workloads that wanted several pods. A custom kind may not say so once a pod is gone.
+        fully_ready: Those of them that had all their pods ready.
+    """
+
+    pods: tuple[str, ...] = ()
+    replicated: tuple[str, ...] = ()
+    fully_ready: tuple[str, ...] = ()
+
+    def lists(self, uid: str) -> bool:
+        """Return whether a pod was on the node at the start."""
+        return uid in self.pods
 
 
 @dataclass(frozen=True)

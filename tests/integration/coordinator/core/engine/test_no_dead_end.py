@@ -14,13 +14,12 @@ from kubefort.model.operations.operation import (
     ResetArguments,
     RestartArguments,
 )
-from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.reports.health import Finding
 from kubefort.model.settings.cluster import HostKubelet
 from kubefort_coordinator.core.engine import planner
 from kubefort_coordinator.lifecycle.apply.planner import PLANNER
 from kubefort_coordinator.lifecycle.backups.phases import CopySnapshots
-from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT, SNAPSHOT_TABLE, LeftOut
 from kubefort_coordinator.lifecycle.nodes import left_cordoned
 from kubefort_coordinator.lifecycle.restore import prepare
 from kubefort_coordinator.lifecycle.rollout import cordon
@@ -194,6 +193,6 @@ def test_the_stored_state_names_the_hosts_to_keep_off(simulate):
     cluster = simulate(3, 0)
     coordinator = cluster.coordinator
     assert prepare.describe(coordinator).replica.keep_off == ()
-    coordinator.publisher.update_host("cp2", power=PowerRecord(before_restore=True))
+    coordinator.publisher.update_host("cp2", parts=LEFT_OUT.entry(LeftOut()))
     coordinator.publisher.update_host("cp3", key_hashes=())
     assert prepare.describe(coordinator).replica.keep_off == ("cp2", "cp3")

@@ -3,6 +3,7 @@
 from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.power import Bmc
 from kubefort.v1 import fleet_pb2
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.lifecycle.hosts import witnesses
 
 from tests.explore.orders import no_answer
@@ -46,6 +47,6 @@ def test_an_announcement_is_stored_until_the_agent_connects_again(cluster):
     for name, reboot, expected in (("w1", True, "reboot"), ("w1", False, "shutdown"), ("w2", False, "")):
         cluster.call("AnnounceShutdown", cluster.host(name), reboot=reboot)
         cluster.stop_agent(name)
-        assert records.require_host(name).power.announced == expected
+        assert POWER_RECORD.of(records.require_host(name)).announced == expected
         cluster.start_agent(name)
-        assert records.require_host(name).power == PowerRecord()
+        assert POWER_RECORD.of(records.require_host(name)) == PowerRecord()

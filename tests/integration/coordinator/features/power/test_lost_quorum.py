@@ -19,6 +19,7 @@ from kubefort.system import files, paths
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.documents import ClusterRecord, HostRecord
 from kubefort_coordinator.features.power import lost_quorum, outage
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
 from kubefort_coordinator.lifecycle.replication.replica import Replica, move
 from kubefort_coordinator.registry import FEATURES, with_features
@@ -115,9 +116,9 @@ async def test_members_that_a_person_switched_off_stay_off_even_if_this_host_reb
     [
         ({}, True, []),  # a leader may exist, and may be fencing cp2
         ({"enabled": False}, False, []),
-        ({"power": PowerRecord(off_by="operator/a")}, False, ["on"]),
-        ({"power": PowerRecord(fence=Fence())}, False, ["on"]),
-        ({"power": PowerRecord(held_off=True)}, False, ["on"]),
+        ({"parts": POWER_RECORD.entry(PowerRecord(off_by="operator/a"))}, False, ["on"]),
+        ({"parts": POWER_RECORD.entry(PowerRecord(fence=Fence()))}, False, ["on"]),
+        ({"parts": POWER_RECORD.entry(PowerRecord(held_off=True))}, False, ["on"]),
         ({"key_hashes": ()}, False, ["on"]),
     ],
 )

@@ -13,6 +13,7 @@ from kubefort_coordinator.features.power import fence as fence_phases
 from kubefort_coordinator.features.power import operation as power_phases
 from kubefort_coordinator.features.power.guards import FENCE, POWER
 from kubefort_coordinator.features.power.lost_quorum import local_power
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.lifecycle.hosts import host_health
 from kubefort_coordinator.lifecycle.hosts.node_labels import label_change_patch
 from kubefort_coordinator.lifecycle.workloads import out_of_service
@@ -54,7 +55,7 @@ def fence(cluster, name="w1", **options):
 
 
 def record(cluster):
-    return cluster.coordinator.records.require_host("w1").power
+    return POWER_RECORD.of(cluster.coordinator.records.require_host("w1"))
 
 
 def add_pods(cluster):

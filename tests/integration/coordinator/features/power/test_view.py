@@ -11,6 +11,7 @@ from kubefort.model.settings.power import Fencing, PowerReading
 from kubefort_coordinator.features.power import switch
 from kubefort_coordinator.features.power import view as power_view
 from kubefort_coordinator.features.power.memory import PowerMemory
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from msgspec.structs import replace
 
 from tests.explore.bmcs import Bmcs
@@ -56,13 +57,13 @@ def test_each_known_cause_replaces_unreachable(cluster, bmcs):
         (PowerRecord(fence=Fence()), off, "Fenced", "HostFenced"),
         (PowerRecord(fence=Fence(), held_off=True), off, "HeldOff", "HostHeldOff"),
     ):
-        coordinator.publisher.update_host("w1", power=record)
+        coordinator.publisher.update_part("w1", POWER_RECORD, record)
         remember(cluster, "w1", reading)
         found, problems = shown(cluster)
         assert found == state
         assert reason is None or "w1" in problems[reason].command
 
-    coordinator.publisher.update_host("w1", power=PowerRecord())
+    coordinator.publisher.update_host("w1", parts=POWER_RECORD.entry(PowerRecord()))
     coordinator.memory(PowerMemory).fence_refusals["w1"] = PowerRefusal("TooManyMissing", "why", "what to run")
     found, problems = shown(cluster)
     refusal = problems["HostNotFenced"]

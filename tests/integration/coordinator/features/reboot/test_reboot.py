@@ -10,6 +10,7 @@ from kubefort.model.operations.operation import DrainSettings
 from kubefort.model.operations.reboot import RebootArguments
 from kubefort_coordinator.features.reboot.schedule import due
 from kubefort_coordinator.lifecycle.rollout import cordon
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from msgspec.structs import replace
 
 from tests.explore import rest
@@ -164,7 +165,7 @@ def test_a_drain_keeps_the_cordon_that_a_stopped_reboot_left(cluster):
     cluster.wait_until(lambda: machines.log)
     cluster.abort()
     assert cluster.kfctl("node drain w1").exit_code == 0
-    assert cluster.coordinator.records.require_host("w1").cordon is None
+    assert CORDON.of(cluster.coordinator.records.require_host("w1")) is None
     assert cordons(cluster.writes) == ["cordon w1"]
 
 

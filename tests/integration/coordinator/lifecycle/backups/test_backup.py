@@ -18,6 +18,7 @@ from kubefort_coordinator.core.api.authorization import Caller, authorise, await
 from kubefort_coordinator.core.pki import operators
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.lifecycle.backups.backup import take_over
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT
 from kubefort_coordinator.lifecycle.hosts.host_health import not_converged
 from msgspec.structs import replace
 
@@ -91,7 +92,7 @@ def test_only_the_local_root_acts_until_the_restore_is_confirmed(cluster):
         assert cluster.call("GetOverview", who).overview
     assert confirm(cluster).error == ""
     assert cluster.call("CreateToken", mallory, role="control-plane").token
-    assert [host.name for host in cluster.coordinator.records.hosts() if host.power.before_restore] == ["w1"]
+    assert [host.name for host in cluster.coordinator.records.hosts() if LEFT_OUT.of(host)] == ["w1"]
 
 
 def test_only_the_restoring_host_gets_secrets_until_the_restore_is_confirmed(simulate):

@@ -8,8 +8,10 @@ from kubefort.model.hosts.status import CertificateState
 from kubefort.model.operations.power_record import Fence, PowerRecord
 from kubefort.pki import identity
 from kubefort_coordinator.core import clocks
-from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, RebootState
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.power import guards as power_guards
+from kubefort_coordinator.features.power.records import POWER_RECORD
+from kubefort_coordinator.features.reboot.records import REBOOT, RebootState
 from kubefort_coordinator.lifecycle.certificates import clock, rotate_fleet_ca
 from kubefort_coordinator.lifecycle.rollout import restart
 from kubefort_coordinator.lifecycle.virtual_ip import rotate_key
@@ -37,18 +39,20 @@ def test_times_from_a_clock_that_was_ahead_do_not_outlast_it(cluster):
     coordinator, now, future = cluster.coordinator, cluster.now, cluster.now + 5 * YEAR
     power = PowerRecord("admin", future, "reboot", future, Fence(at=future), future, on_at=future)
     coordinator.publisher.update_cluster(vip_rotated=future, renew_before=future)
-    coordinator.publisher.update_host("w1", power=power, renew_before=future, reboot=RebootState(ended=future))
+    coordinator.publisher.update_host(
+        "w1", renew_before=future, parts=POWER_RECORD.entry(power) | REBOOT.entry(RebootState(ended=future))
+    )
     coordinator.publisher.update_host("w2", renew_before=now - HOUR, paused_until=now + HOUR)
     untouched = coordinator.records.require_host("w2")
     clock.correct_records(coordinator)
     host = coordinator.records.require_host("w1")
-    assert host.power == PowerRecord("admin", now, "reboot", now, Fence(at=now), now, on_at=now)
-    assert (host.reboot.ended, coordinator.publisher.spec("w1").renew_before) == (now, 0.0)
+    assert POWER_RECORD.of(host) == PowerRecord("admin", now, "reboot", now, Fence(at=now), now, on_at=now)
+    assert (REBOOT.of(host).ended, coordinator.publisher.spec("w1").renew_before) == (now, 0.0)
     assert coordinator.records.require_host("w2") == untouched
     set_clock(cluster, rotate_key.ROTATE_AFTER_S)
     report(cluster, rotate_key.ROTATE_AFTER_S)
     assert rotate_key.rotation_due(coordinator)
-    assert power_guards.has_reported(coordinator, "w1", host.power.off_at)
+    assert power_guards.has_reported(coordinator, "w1", POWER_RECORD.of(host).off_at)
 
 
 def test_the_coordinators_own_host_does_not_confirm_its_clock(cluster):

@@ -33,6 +33,7 @@ from kubefort.v1.control_pb2_grpc import ControlServiceStub
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.state.records.access import Records
 from kubefort_coordinator.features.power.lost_quorum import LostQuorum
+from kubefort_coordinator.features.power.records import POWER_RECORD
 from kubefort_coordinator.lifecycle.backups import snapshots
 from kubefort_coordinator.lifecycle.backups.phases import SaveSnapshot
 from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE
@@ -399,7 +400,10 @@ def test_a_leader_that_stops_with_its_host_stores_the_shutdown(cluster, monkeypa
     former = cluster.coordinator
     cluster.do(lambda: former.publisher.update_host("cp1", bmc=Bmc("ipmi://192.0.2.101", "admin", "missing")))
     cluster.power_off("cp1", cleanly=True)
-    assert leading(cluster, lambda each: each is not former).records.require_host("cp1").power.announced == "shutdown"
+    assert (
+        POWER_RECORD.of(leading(cluster, lambda each: each is not former).records.require_host("cp1")).announced
+        == "shutdown"
+    )
 
 
 def test_a_new_leader_continues_the_shutdown_that_its_host_has_heard_of(cluster, monkeypatch):

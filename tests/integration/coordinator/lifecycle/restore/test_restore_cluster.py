@@ -24,7 +24,7 @@ from kubefort_coordinator.core import coordinators as replication
 from kubefort_coordinator.core.api.authorization import Caller, awaits_confirmation
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.state.records.documents import CoordinatorSettings, RebootState
+from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.core.util import disk_space, encryption
 from kubefort_coordinator.lifecycle.backups import (
     backup,
@@ -329,8 +329,7 @@ def test_workers_get_no_request_of_an_operation_that_ran_during_the_backup(clust
     join_w2(cluster)
     publisher.update_host("w2", leaving=True)
     cluster.stop_agent("w1")
-    reboot = RebootState("updating", RebootSpec(1, "update"))
-    publisher.update_host("w1", reboot=reboot, containerd="2.2.0")
+    publisher.update_host("w1", reboot_request=RebootSpec(1, "update"), containerd="2.2.0")
     back_up(cluster)
     assert prepare(cluster).workers == ("w1",)
     spec = with_features(Coordinator(cluster.directory / "prepared")).publisher.spec("w1")

@@ -9,6 +9,7 @@ from kubefort.model.operations.operation import DrainSettings, GateSettings, Nod
 from kubefort.model.settings.cluster import ComponentSettings
 from kubefort_coordinator.lifecycle.backups import snapshots
 from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 
 from tests.explore import rest
 from tests.explore.crashes import Killer
@@ -78,7 +79,7 @@ def test_every_host_passes_each_step_in_turn_and_reaches_the_new_version(simulat
     assert records.require_cluster().cluster.kubernetes_version == NEW
     assert spec.upgrade is None
     assert {a.ref for a in spec.artifacts if a.name == "kube-proxy"} == {f"registry.k8s.io/kube-proxy:{NEW}"}
-    assert not any(host.node_upgrade or host.cordon or host.version for host in records.hosts())
+    assert not any(host.node_upgrade or CORDON.of(host) or host.version for host in records.hosts())
     (snapshot,) = SNAPSHOT_TABLE.all(records)
     assert all(cluster.host(name).spec.snapshots == (snapshot.artifact,) for name in PLANES)
 

@@ -3,6 +3,7 @@
 import pytest
 from kubefort.errors import KubefortError, Refused
 from kubefort.model.hosts.status import Check
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON
 from msgspec.structs import replace
 
 from tests.explore.objects import cordons, evictions, pod
@@ -59,13 +60,13 @@ def test_rollback_of_a_partial_upgrade_touches_only_upgraded_hosts(simulate):
     id = cluster.start("upgrade", upgrade_arguments()).id
     wait_for(cluster, "default/web")
     cluster.abort()
-    cluster.wait_until(lambda: records.require_host("cp3").cordon is None)
+    cluster.wait_until(lambda: CORDON.of(records.require_host("cp3")) is None)
     state = roll_back(cluster)
     assert (state.status, state.error) == ("succeeded", "")
     assert rolled_back(state) == ["cp2"], "cp3 was not drained"
     assert "commit-version" not in [phase.name for phase in state.phases], "its objects had not changed yet"
     assert steps(cluster, "cp1") == steps(cluster, "w1") == [OLD, f"{OLD} artifacts"]
-    assert not any(host.node_upgrade or host.version or host.cordon for host in records.hosts())
+    assert not any(host.node_upgrade or host.version or CORDON.of(host) for host in records.hosts())
     with pytest.raises(Refused, match="superseded"):
         cluster.resume(id)
 

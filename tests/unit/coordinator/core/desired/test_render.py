@@ -19,7 +19,6 @@ from kubefort.model.hosts.spec import (
     VipKeyReference,
 )
 from kubefort.model.hosts.status import Facts
-from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.cluster import (
     Cluster,
     ComponentSettings,
@@ -37,13 +36,11 @@ from kubefort_coordinator.core.state.records.documents import (
     Attempt,
     ClusterRecord,
     CoordinatorSettings,
-    Cordon,
     HealthBaseline,
     HostRecord,
     LabelsAndTaints,
     NodeUpgradeState,
     PoolLeftovers,
-    RebootState,
     Rotation,
     ServiceKeys,
     UpgradeRecord,
@@ -190,13 +187,12 @@ HOST_VALUES: dict[str, Any] = {
     "left_behind": True,
     "accepted_data": ("token",),
     "bmc": Bmc("ipmi://bmc", "admin", "password"),
-    "power": PowerRecord(off_by="admin"),
+    "parts": {"power": {"offBy": "admin"}},
     "self_upgrade": SelfUpgradeSpec(1, "2.0", (), (), 60),
     "overrides": {"etcd": "v1.37.0"},
     "containerd": "2.1.4-1",
     "self_upgrade_error": "why",
-    "reboot": RebootState("rebooting", RebootSpec(1, "reboot", "a"), "a"),
-    "cordon": Cordon(),
+    "reboot_request": RebootSpec(1, "reboot", "a"),
     "key_hashes": ("sha256:1",),
     "certificate_not_after": 1.0,
     "ignored_checks": ("Mem",),

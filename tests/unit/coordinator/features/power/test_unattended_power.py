@@ -13,6 +13,8 @@ from kubefort.v1.fleet_pb2 import ReportProbeRequest
 from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
 from kubefort_coordinator.features.power import announcements, evidence
 from kubefort_coordinator.features.power.memory import PowerMemory
+from kubefort_coordinator.features.power.records import POWER_RECORD
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT, LeftOut
 from kubefort_coordinator.lifecycle.workloads import out_of_service
 from msgspec.structs import replace
 
@@ -226,7 +228,9 @@ def test_hosts_that_stay_off_are_powered_on_without_an_api(rack, second_loss):
         rack.reset_bmcs(*names, seconds=60)
     rack.wait(60)
     heals = second_loss != "only the hosts"
-    assert [(rack.machines[name].on, rack.host(name).power.held_off) for name in names] == [(heals, not heals)] * 2
+    assert [(rack.machines[name].on, POWER_RECORD.of(rack.host(name)).held_off) for name in names] == [
+        (heals, not heals)
+    ] * 2
 
 
 @pytest.mark.parametrize("later", ["nothing", "a new leader", "a reboot", "a power loss of the BMCs"])
@@ -256,7 +260,7 @@ def test_a_worker_that_a_person_switches_off_is_fenced_and_stays_off(rack, durin
 
 @pytest.mark.parametrize(
     ("changes", "reason"),
-    [({"key_hashes": ()}, "Revoked"), ({"power": PowerRecord(before_restore=True)}, "BeforeRestore")],
+    [({"key_hashes": ()}, "Revoked"), ({"parts": LEFT_OUT.entry(LeftOut())}, "BeforeRestore")],
 )
 def test_an_outage_does_not_power_on_every_host(rack, changes, reason):
     rack.fail("w1", "w2", on=False)
@@ -285,7 +289,7 @@ def test_a_boot_of_the_coordinators_host_is_not_always_an_outage(rack, case):
 @pytest.mark.parametrize("after", ["a hung reboot", "a failed fence"])
 def test_a_host_that_a_person_switches_off_stays_off_after(rack, after):
     w1 = rack.machines["w1"]
-    rack.update(power=PowerRecord(announced="reboot" if after == "a hung reboot" else ""))
+    rack.update(parts=POWER_RECORD.entry(PowerRecord(announced="reboot" if after == "a hung reboot" else "")))
     rack.fail("w1")
     w1.fault = "cannot switch"
     rack.wait(100)
@@ -338,8 +342,8 @@ def _kubelet_renews(rack):
         (_machine(fault="unreachable"), "BMCUnconfirmed"),
         (_record(paused_until=FOREVER), "Paused"),
         (_record(leaving=True), "InOperation"),
-        (_record(power=PowerRecord(off_by="operator/a")), "SwitchedOff"),
-        (_record(power=PowerRecord(announced="shutdown")), "SwitchedOff"),
+        (_record(parts=POWER_RECORD.entry(PowerRecord(off_by="operator/a"))), "SwitchedOff"),
+        (_record(parts=POWER_RECORD.entry(PowerRecord(announced="shutdown"))), "SwitchedOff"),
         (lambda rack: rack.cluster.stop_agent("w2"), "TooManyMissing"),
         (lambda rack: rack.cluster.coordinator.publisher.update_cluster(unconfirmed=True), "Unconfirmed"),
         (lambda rack: rack.cluster.coordinator.records.put_settings(CoordinatorSettings("192.0.2.4")), "OwnHost"),
@@ -375,7 +379,7 @@ def test_a_host_that_answers_only_some_probes_is_slow_and_not_dead(rack):
 
 
 def test_a_host_that_an_operator_switched_off_does_not_count(rack):
-    rack.update("w2", power=PowerRecord(off_by="operator/a"))
+    rack.update("w2", parts=POWER_RECORD.entry(PowerRecord(off_by="operator/a")))
     rack.lose_power("w1", "w2")
     rack.wait(100)
     assert rack.logs("w1", "w2") == [["taint", "on"], []]
@@ -430,7 +434,7 @@ def test_a_reboot_that_hangs_gets_one_power_cycle(rack, requested):
         cluster.wait_until(lambda: not w1.host.up, within=300)
     else:
         rack.fail("w1")
-    rack.update(power=PowerRecord(announced="reboot"))
+    cluster.coordinator.publisher.update_part("w1", POWER_RECORD, PowerRecord(announced="reboot"))
     rack.wait((100 if requested else BOOT_S) - 10)
     assert (w1.log, rack.refusal("w1")) == ([], "Rebooting")
     rack.wait(70)
@@ -473,11 +477,11 @@ def test_a_booting_host_is_not_cut_when_the_clock_is_set_forward(rack):
 
 def test_a_host_that_an_operator_switched_off_stays_off_when_the_clock_is_set_back(rack):
     rack.fail("w1", on=False)
-    rack.update(power=PowerRecord(off_by="operator/a", off_at=rack.cluster.now - 3600))
+    rack.update(parts=POWER_RECORD.entry(PowerRecord(off_by="operator/a", off_at=rack.cluster.now - 3600)))
     rack.wait(20)
-    assert rack.host("w1").power.off_by
+    assert POWER_RECORD.of(rack.host("w1")).off_by
     rack.boot("w1")
-    assert not rack.host("w1").power.off_by
+    assert not POWER_RECORD.of(rack.host("w1")).off_by
 
 
 def test_a_host_that_vanished_while_paused_is_left_alone_after_the_pause(rack):
@@ -522,10 +526,10 @@ def test_a_refused_login_is_not_repeated_until_the_account_is_locked(rack):
 def test_an_unexpected_answer_stops_no_loop(rack):
     nonsense = 200, {"spec": None, "status": {"conditions": [None]}}
     undo = rack.cluster.intercept(lambda request: nonsense if str(request).startswith("GET nodes/") else None)
-    rack.update("w2", power=PowerRecord(fence=Fence(pods_gone=True)))
+    rack.update("w2", parts=POWER_RECORD.entry(PowerRecord(fence=Fence(pods_gone=True))))
     rack.fail("w1")
     rack.wait(20)
     undo()
     assert len(rack.cluster.take_errors()) >= 2
     rack.wait(120)
-    assert (rack.machines["w1"].log, rack.host("w2").power.fence) == (FENCED_AND_STARTED, None)
+    assert (rack.machines["w1"].log, POWER_RECORD.of(rack.host("w2")).fence) == (FENCED_AND_STARTED, None)

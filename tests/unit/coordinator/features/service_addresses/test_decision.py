@@ -21,7 +21,6 @@ from kubefort.model.settings.cluster import VirtualIP
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.service_addresses import key_names
 from kubefort_coordinator.core.engine.phase import DONE
-from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.service_addresses import holders, keys, pool
 from kubefort_coordinator.features.service_addresses.client import (
     Endpoints,
@@ -33,6 +32,7 @@ from kubefort_coordinator.features.service_addresses.decision import decide
 from kubefort_coordinator.features.service_addresses.progress import ServiceProgress
 from kubefort_coordinator.lifecycle.apply import planner
 from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON, Cordon
 from kubefort_coordinator.lifecycle.rollout.evict import Eviction
 from kubefort_coordinator.registry import with_features
 from msgspec.structs import replace
@@ -89,7 +89,7 @@ def test_turning_off_withdraws_addresses_without_the_api(coordinator: Coordinato
 
 
 async def test_drain_waits_for_the_new_holder_and_for_connections(coordinator: Coordinator) -> None:
-    coordinator.publisher.update_host("w1", cordon=Cordon())
+    coordinator.publisher.update_part("w1", CORDON, Cordon())
     with mock.patch("kubefort_coordinator.lifecycle.rollout.cordon.hold", return_value=None):
         assert await Eviction(coordinator, "w1", DrainSettings()).step()  # it returns before it reads any pod
     run_pass(coordinator)
@@ -117,7 +117,7 @@ def test_former_holder_shares_the_address_for_its_connections_until_it_is_draine
         coordinator.memory(ServiceProgress).changed.clear()
     (entry,) = coordinator.publisher.spec("w1").service_addresses
     assert entry.draining == (NODES["w1"],)
-    coordinator.publisher.update_host("w1", cordon=Cordon())
+    coordinator.publisher.update_part("w1", CORDON, Cordon())
     run_pass(coordinator)
     assert not coordinator.publisher.spec("w1").service_addresses
 
@@ -246,7 +246,7 @@ def test_pool_rolls_out_kube_proxy_only_in_ipvs_mode(coordinator: Coordinator) -
 
 
 def test_host_that_never_lets_go_delays_a_drain_only_for_a_while(coordinator: Coordinator) -> None:
-    coordinator.publisher.update_host("w1", cordon=Cordon())
+    coordinator.publisher.update_part("w1", CORDON, Cordon())
     assert holders.move_away(coordinator, "w1")
     run_pass(coordinator, holders.MOVE_TIMEOUT_S + 1)
     assert not holders.move_away(coordinator, "w1")

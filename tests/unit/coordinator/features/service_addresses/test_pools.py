@@ -16,7 +16,6 @@ from kubefort.model.network.bgp import Bgp, BgpPeer
 from kubefort.model.network.service_addresses import MAX_ANNOUNCERS, POOL_ANNOTATION, AddressPool, ServiceLoadBalancer
 from kubefort.model.operations.operation import ApplyArguments, ServicePoolArguments
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records.documents import Cordon
 from kubefort_coordinator.features.service_addresses import holders
 from kubefort_coordinator.features.service_addresses import pool as service_pool
 from kubefort_coordinator.features.service_addresses.allocation import allocate
@@ -24,6 +23,7 @@ from kubefort_coordinator.features.service_addresses.client import Endpoints, Lo
 from kubefort_coordinator.features.service_addresses.decision import decide
 from kubefort_coordinator.features.service_addresses.placement import Demand, EligibleNode, spread
 from kubefort_coordinator.lifecycle.apply import planner
+from kubefort_coordinator.lifecycle.rollout.cordon_record import CORDON, Cordon
 
 from tests.support.coordinator.services import NODES, candidates, report, set_pool, with_pool
 
@@ -213,7 +213,7 @@ def test_announcers_know_each_other_and_those_that_the_last_change_dropped(coord
 def test_drain_waits_for_another_announcer_and_then_for_the_withdrawal(coordinator: Coordinator) -> None:
     run_pass(coordinator, "w1")
     exports(coordinator, "w1", f"{PUBLIC}/32", held=(PUBLIC,))
-    coordinator.publisher.update_host("w1", cordon=Cordon())
+    coordinator.publisher.update_part("w1", CORDON, Cordon())
     exports(coordinator, "w2", held=(PUBLIC,))  # its session is down
     for _ in range(2):
         run_pass(coordinator, "w1", "w2")

@@ -11,7 +11,6 @@ from kubefort.errors import InvalidInput, KubefortError, Refused
 from kubefort.model.hosts.spec import Artifact, EtcdMembership, NodeSpec, SelfUpgradeSpec
 from kubefort.model.hosts.status import Facts
 from kubefort.model.operations.operation import OperationState
-from kubefort.model.operations.power_record import PowerRecord
 from kubefort.model.settings.cluster import Cluster
 from kubefort.pki import identity
 from kubefort.system import files
@@ -23,6 +22,7 @@ from kubefort_coordinator.core.state.records.documents import ClusterRecord, Hos
 from kubefort_coordinator.core.util import encryption
 from kubefort_coordinator.lifecycle.addons.records import ADDON_TABLE, AddonRecord
 from kubefort_coordinator.lifecycle.backups import backup, backup_file
+from kubefort_coordinator.lifecycle.backups.records import LEFT_OUT, LeftOut
 from kubefort_coordinator.main import restore_backup, setup
 from kubefort_coordinator.registry import with_features
 
@@ -66,7 +66,9 @@ def test_restore_keeps_cas_keys_and_state_and_uses_new_address(original: Coordin
     assert restored.fleet_address == "192.0.2.2:7444"
     assert restored.records.hosts() == [
         msgspec.structs.replace(
-            each, restored_generation=1, power=PowerRecord(before_restore=True, superseded=each.role == "control-plane")
+            each,
+            restored_generation=1,
+            parts=LEFT_OUT.entry(LeftOut(superseded=each.role == "control-plane")),
         )
         for each in original.records.hosts()
     ]
