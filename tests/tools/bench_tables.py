@@ -233,7 +233,8 @@ def headlines(measurements: dict[str, Measurement]) -> str:
                 rows.append((row.readme, row.kubefort.text(figures), row.kubeadm.text(figures)))
     idle = measurements["idle"].figures
     memory = f"{AGENT_MEMORY.text(idle)}; {COORDINATOR_MEMORY.text(idle)}"
-    rows.append(("Idle memory of Kubefort's agent; of its coordinator", memory, "Runs neither"))
+    title = f"Idle memory of Kubefort {measurements['idle'].version}'s agent; of its coordinator"
+    rows.append((title, memory, "Runs neither"))
     return _table(("", "Kubefort", "kubeadm with keepalived, set up as kubeadm documents"), rows)
 
 

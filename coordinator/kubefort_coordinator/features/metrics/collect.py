@@ -106,7 +106,7 @@ def _server_samples(server: Server) -> Iterator[MetricSample]:
         yield catalog.RPC_ERRORS.sample(count, short_name(method), code)
 
 
-async def fleet(coordinator: Coordinator) -> list[bytes]:
+async def fleet(coordinator: Coordinator) -> bytes:
     """Return the text for the cluster and its hosts. Raises Unavailable if the store closes meanwhile.
 
     Each `asyncio.sleep(0)`, here and in the helpers, lets the event loop run other work.
@@ -131,7 +131,7 @@ async def fleet(coordinator: Coordinator) -> list[bytes]:
             page.add(_service_address_samples(coordinator, overview))
         if record.bootstrapped:
             page.add(_recovery_samples(overview, cluster.etcd_snapshots))
-    return [await asyncio.to_thread(page.text)]
+    return await asyncio.to_thread(page.text)
 
 
 async def _add_hosts(

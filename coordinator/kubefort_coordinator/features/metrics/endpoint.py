@@ -152,7 +152,7 @@ class Endpoint(Watcher):
             coordinator = self._election.serving
             if coordinator is not None:
                 if self._cached_fleet is None or self._cached_fleet.coordinator is not coordinator:
-                    self._cached_fleet = _FleetText(coordinator, b"".join(await collect.fleet(coordinator)))
+                    self._cached_fleet = _FleetText(coordinator, await collect.fleet(coordinator))
                     reuse_s = REUSE_S_PER_BYTE * len(self._cached_fleet.text)
                     asyncio.get_running_loop().call_later(reuse_s, self._forget_fleet_text)
                 if self._election.serving is coordinator:  # it may have lost the lease while collecting

@@ -231,7 +231,7 @@ async def test_a_large_response_arrives_whole_with_and_without_compression(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     text = b"".join(b"m %d\n" % number for number in range(400_000))
-    monkeypatch.setattr(collect, "fleet", AsyncMock(return_value=[text]))
+    monkeypatch.setattr(collect, "fleet", AsyncMock(return_value=text))
     for encoding in ("gzip", "identity"):
         response = await served.get(served.loopback.operator, **{"Accept-Encoding": encoding})
         assert response.headers.get("Content-Encoding", "identity") == encoding
@@ -268,10 +268,10 @@ async def test_an_operator_with_too_many_connections_loses_the_newest(
 ) -> None:
     collecting, may_finish = asyncio.Event(), asyncio.Event()
 
-    async def slowly(_: object) -> list[bytes]:
+    async def slowly(_: object) -> bytes:
         collecting.set()
         await may_finish.wait()
-        return []
+        return b""
 
     monkeypatch.setattr(collect, "fleet", slowly)
     monkeypatch.setattr(endpoint, "SCRAPER", dataclasses.replace(endpoint.SCRAPER, connections=1))

@@ -47,7 +47,7 @@ def test_all_presenters_agree(simulate):
     status = json.loads(cluster.kfctl("status -o json").stdout)
     doctor = json.loads(cluster.kfctl_on("coordinator", "doctor -o json").stdout)
     page = cluster.do(dashboard(cluster.admin_config))
-    scrape = b"".join(cluster.do(collect.fleet(coordinator))).decode()
+    scrape = cluster.do(collect.fleet(coordinator)).decode()
 
     errors = ("OperationFailed", "VipNotResponding", "VipNotHeld")
     advice = ("SingleCoordinator", "EndpointOnOneHost")

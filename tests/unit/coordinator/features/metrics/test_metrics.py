@@ -56,7 +56,7 @@ def report(coordinator: Coordinator, name: str, **changes: Any) -> None:
 
 async def scrape(coordinator: Coordinator) -> dict[str, float]:
     """Return each series without the prefix kubefort_. Fails if a series or a header is repeated."""
-    lines = b"".join(await collect.fleet(coordinator)).decode().splitlines()
+    lines = (await collect.fleet(coordinator)).decode().splitlines()
     assert len(lines) == len({*lines})
     pairs = (line.removeprefix("kubefort_").rsplit(" ", 1) for line in lines if not line.startswith("#"))
     return {series: float(value) for series, value in pairs}
