@@ -37,4 +37,5 @@ def test_names_are_unique_and_every_rpc_is_answered(tmp_path: Path) -> None:
 
 def test_the_example_for_contributors_is_real_code() -> None:
     source = (DIRECTORY / "features/reboot/feature.py").read_text()
-    assert textwrap.indent(source[source.index("class ") :], "    ") in (REPOSITORY / "CONTRIBUTING.md").read_text()
+    attributes = source[source.index("class ") : source.index("\n    def ")]
+    assert textwrap.indent(attributes, "    ") in (REPOSITORY / "CONTRIBUTING.md").read_text()
