@@ -122,8 +122,9 @@ def _check_local_clock(overview: Overview, asked_at: float, answered_at: float) 
         difference = f"{duration(asked_at - overview.time)} behind"
     else:
         return []
-    if not any(_agrees_with_coordinator_clock(host) for host in overview.known_hosts):
-        return []  # each host that disagrees has a finding of its own
+    do_hosts_disagree = any(finding.reason == findings.CLOCK_SKEW.id for finding in overview.findings or ())
+    if do_hosts_disagree and not any(_agrees_with_coordinator_clock(host) for host in overview.known_hosts):
+        return []  # the findings about those hosts say it already
     todo = (fixes.by_hand("here and on the control-plane hosts; correct the clock that is wrong", "timedatectl"),)
     message = f"the cluster's clock is {difference} this machine's"
     return [findings.CLOCK_SKEW.report(message, fixes=todo, severity="warning")]
