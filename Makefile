@@ -181,7 +181,7 @@ integration: $(READY) apt-test ## Run the integration tests, with real binaries 
 .PHONY: long-integration
 long-integration: $(READY) apt-test ## Run the integration tests that are marked e2e, because their real processes take long (root)
 	$(NEEDS_ROOT)
-	$(PYTEST) -n 5 --dist loadgroup --timeout 600 tests/integration -m "e2e and not slow and not alone"
+	$(PYTEST) -n 5 --dist loadgroup --no-loadscope-reorder --timeout 600 tests/integration -m "e2e and not slow and not alone"
 
 .PHONY: timing
 timing: $(READY) apt-test ## Run the integration tests that measure failover times, which need an idle machine (root)
