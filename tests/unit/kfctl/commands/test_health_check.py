@@ -14,7 +14,7 @@ from tests.support.kfctl.overviews import FINE, queried
 def test_a_problem_is_reported_with_its_cause(cluster, severity, code):
     health = ClusterHealth((Finding("AddonCrashLoop", "the message", "the cause", severity=severity),))
     requests = calls.record(cluster, "GetOverview")
-    calls.answer_with(cluster, queried(replace(FINE, health=health)))
+    calls.answer_with(cluster, queried(replace(FINE, time=cluster.now, health=health)))
     for command in ("status", "doctor"):
         result = cluster.kfctl_on("coordinator", command)
         assert (result.exit_code, "the message" in result.stdout, "the cause" in result.stdout) == (code, True, True)
