@@ -238,16 +238,17 @@ class _Rollout:
 
         They have waited longer than the replacements, so the scheduler usually takes them first.
         """
-        displaced = {evicted.workload for evicted in self._unscheduled}
         scheduled = []
         for pod in self._pending:
-            if pod.workload in displaced:  # its workload gets a pod back either way
-                continue
             if node := self._placement.find_node(pod):
+                is_ready = self._becomes_ready(replace(pod, is_ready=True), node)
                 self._placement.remove(pod)
-                self._placement.add(replace(self._placement.copy_of(pod, node), is_ready=True))
+                self._placement.add(replace(self._placement.copy_of(pod, node), is_ready=is_ready))
                 scheduled.append(pod)
         self._pending = [pod for pod in self._pending if pod not in scheduled]
+        # The replacements race for the rest. Assume the worst: it goes to workloads that have a pod back already.
+        served = {pod.workload for pod in scheduled}
+        self._unscheduled.sort(key=lambda evicted: evicted.workload not in served)
         return scheduled
 
     def _schedule(self, evicted: PodView) -> bool:
@@ -347,12 +348,13 @@ class _Rollout:
         waits = health.missing(after, record, health.short_of_pods(after, record, gate))
         for workload, waiting_for in waits.items():
             pods = after.pods_of(workload)
+            competitor = next((pod for pod in competitors if pod.workload != workload), None)
             outcome = "will stop"
             if any(pod.owner in self._failing_owners for pod in pods):
                 cause = "its newest pod is not ready now, so a replacement may not become ready either"
-            elif competitors:
+            elif competitor is not None:
                 outcome = "may stop"
-                cause = f"the pending pod {competitors[0].full_name} can take the capacity that a replacement needs"
+                cause = f"the pending pod {competitor.full_name} can take the capacity that a replacement needs"
             else:
                 cause = self._why_no_node(batch)
             effect = f"the health gate after {format_names(batch)} {outcome} the rollout"

@@ -45,6 +45,16 @@ def test_a_pending_pod_may_take_the_capacity_of_an_evicted_one(name: str, priori
     assert all("the pending pod shop/late-0" in prediction.message for prediction in predictions)
 
 
+@pytest.mark.parametrize("is_degraded_first", [True, False])
+def test_a_degraded_workload_may_take_the_capacity_of_its_neighbor(is_degraded_first: bool) -> None:
+    degraded = pods("big", "abb", cpu="2") + pods("big", "-", cpu="2", unschedulable="Insufficient cpu")
+    neighbor = pods("late", "a", cpu="2")
+    running = degraded + neighbor if is_degraded_first else neighbor + degraded
+    (stop,) = predictions_for_reboot(view(running, nodes="ab"), "a")
+    assert (stop.kind, stop.workload) == ("stop", workload("late"))
+    assert "may stop" in stop.message
+
+
 def test_the_plan_names_the_cordon_that_keeps_a_pod_from_returning() -> None:
     cluster = view(on_local_volumes(pods("db", "ab")))
     cluster = replace(cluster, nodes=[node._replace(is_cordoned=node.name == "a") for node in cluster.nodes])
