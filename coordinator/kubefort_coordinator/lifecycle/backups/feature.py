@@ -11,6 +11,7 @@ from kubefort.errors import KubefortError, Refused
 from kubefort.model.operations.operation import ResetArguments, UpgradeArguments
 from kubefort.model.reports.health import Finding
 from kubefort.model.reports.overview import Overview, SnapshotOverview
+from kubefort.model.settings.cluster import CONTROL_PLANE
 from kubefort.model.text import format_names
 from kubefort.system import file_status
 from kubefort.system.paths import SNAPSHOTS
@@ -27,7 +28,7 @@ from kubefort_coordinator.core.feature import Feature
 from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.lifecycle.backups import backup_coverage, etcd_data, remote_backup, snapshots, snapshots_s3
 from kubefort_coordinator.lifecycle.backups.operations import DELETE, FETCH, ROTATE_KEY, SAVE, VERIFY
-from kubefort_coordinator.lifecycle.backups.phases import SnapshotEtcd, replication_phases
+from kubefort_coordinator.lifecycle.backups.phases import CopySnapshots, SnapshotEtcd, replication_phases
 from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_TABLE, SnapshotRecord
 from kubefort_coordinator.lifecycle.backups.schedule import due
 
@@ -63,6 +64,10 @@ class Backups(Feature):
     def phases(self, coordinator: Coordinator, point: hooks.Point) -> Iterable[Phase]:
         if isinstance(point, hooks.BeforeUpgrade):
             return (SnapshotEtcd(), *replication_phases(coordinator))
+        if isinstance(point, hooks.Verify) and point.joining and point.cluster and not point.cluster.external_etcd:
+            # The host may replace one that had the snapshots, and the next snapshot can be hours away.
+            hosts = [coordinator.records.require_host(name) for name in point.hosts]
+            return [CopySnapshots(host.name) for host in hosts if host.role == CONTROL_PLANE]
         return ()
 
     async def prepare(self, coordinator: Coordinator, step: hooks.Step) -> str:

@@ -69,17 +69,21 @@ class ImportSnapshot(Phase):
 
 @dataclass(frozen=True)
 class CopySnapshots(Phase):
-    """Copy the encrypted snapshots to every control-plane host.
+    """Copy the encrypted snapshots to `host`, or else to every control-plane host.
 
     Hosts go one at a time, because heavy disk writes slow down a host's etcd member and a quorum must stay fast.
     """
 
     name: ClassVar[str] = "copy-snapshots"
-    title: ClassVar[str] = "Copy snapshots to the control-plane hosts"
+
+    @property
+    def title(self) -> str:
+        return f"Copy snapshots to {self.host or 'the control-plane hosts'}"
 
     async def run(self, coordinator: Coordinator) -> Outcome:
         warnings = []
-        for host in coordinator.hosts.control_planes():
+        hosts = [coordinator.records.require_host(self.host)] if self.host else coordinator.hosts.control_planes()
+        for host in hosts:
             wanted = snapshots.for_host(coordinator, host)
             if host.snapshots != wanted:
                 coordinator.timers.reset("snapshot-copy", host.name)

@@ -57,6 +57,15 @@ def test_a_key_rotation_names_the_snapshots_that_the_old_key_decrypts(cluster, c
     assert any(record.name in each for each in plan.warnings)
 
 
+def test_a_control_plane_host_gets_the_snapshots_when_it_joins(cluster, coordinator):
+    record = save(cluster)
+    for name, role in (("cp2", "control-plane"), ("w3", "worker")):
+        cluster.join(name, role)
+        assert cluster.finish("join").status == "succeeded"
+    assert cluster.host("cp2").applied.snapshots == (record.artifact,)
+    assert cluster.host("w3").applied.snapshots == ()
+
+
 def test_named_and_added_snapshots_do_not_expire(cluster, coordinator):
     named = save(cluster, "before-migration")
     added = cluster.do(snapshots.add(coordinator, snapshots.path(coordinator, named), "added"))
