@@ -202,7 +202,7 @@ def remove(
     With --no-drain, you can also remove the last control-plane host, which destroys the cluster.
 
     For a host that is lost or not trusted, pass --force and --no-drain: the host loses its access at once. To replace a
-    lost host, power it off and pass --replace-with instead. NEW_HOST must not have joined yet.
+    lost host, power it off and pass --replace-with instead. NEW_HOST is HOST's own name, or one that has not joined.
 
     With --force, the command does not wait for the host, which cleans up in the background. It never removes an etcd
     member that the quorum needs, but it removes a host in these cases:
@@ -226,6 +226,8 @@ def remove(
       kfctl node remove cp3 --force --no-drain
       # Remove the failed cp2, and print the join command for cp4
       kfctl node remove cp2 --replace-with cp4
+      # Replace the failed w2 with a machine of the same name
+      kfctl node remove w2 --replace-with w2
     """
     if successor and force:
         raise click.UsageError("--replace-with cannot be used with --force")

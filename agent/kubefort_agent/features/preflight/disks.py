@@ -20,6 +20,7 @@ from kubefort_agent.system import Host
 from kubefort_agent.system.runtimes.containerd_config import locations
 
 KUBELET_KUBECONFIG = "/etc/kubernetes/kubelet.conf"
+MEMBERSHIP_CHECK = "FileAvailable-" + KUBELET_KUBECONFIG.replace("/", "-")
 MIN_FREE_BYTES = {"/var/lib": 5 * 2**30, "/etc": 20 * 2**20}
 SLOW_FSYNC = 0.010
 """In seconds. etcd recommends a 99th percentile of wal_fsync below 10 ms."""
@@ -45,12 +46,12 @@ async def empty_directories(host: Host, spec: NodeSpec) -> list[Check]:
 
 
 async def no_membership(host: Host, spec: NodeSpec) -> list[Check]:
-    """Check that the host is not a node of another cluster (kubeadm: FileAvailable)."""
+    """Check that the host is not a node yet (kubeadm: FileAvailable)."""
     if not file_status.exists(host.path(KUBELET_KUBECONFIG)):
         return []
-    name = "FileAvailable-" + KUBELET_KUBECONFIG.replace("/", "-")
-    message = f"{KUBELET_KUBECONFIG} already exists; this host may be a node of another cluster"
-    return [Check(name, "error", message, "kubeadm reset   # or the reset command of the tool that set up this host")]
+    message = f"{KUBELET_KUBECONFIG} already exists; kubeadm or another tool has set this host up as a node"
+    hint = "kubeadm reset   # or the reset command of that other tool; it deletes this node's pods and etcd data"
+    return [Check(MEMBERSHIP_CHECK, "error", message, hint)]
 
 
 async def disk_space(host: Host, spec: NodeSpec) -> list[Check]:

@@ -8,6 +8,7 @@ from kubefort.errors import describe
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 
+from kubefort_agent.features.preflight.disks import MEMBERSHIP_CHECK
 from kubefort_agent.system import Host
 
 Checker = Callable[[Host, NodeSpec], Awaitable[Iterable[Check]]]
@@ -78,7 +79,18 @@ async def preflight(host: Host, spec: NodeSpec, only: tuple[str, ...] = ()) -> t
     failed: list[Check] = []
     for checks in await asyncio.gather(*runs):
         failed += [check.unless_ignored(ignored) for check in checks]
-    return tuple(sorted(failed, key=lambda check: (check.severity, check.name)))
+    return tuple(sorted(_without_consequences(failed), key=lambda check: (check.severity, check.name)))
+
+
+def _without_consequences(failed: list[Check]) -> list[Check]:
+    """Leave out the ports and directories in use if the host is a node already.
+
+    Its reset frees them, whereas their own hints would have the operator take that node apart by hand.
+    """
+    is_node = any(check.name == MEMBERSHIP_CHECK and check.severity == "error" for check in failed)
+    if not is_node:
+        return failed
+    return [check for check in failed if not check.name.startswith(("Port-", "DirAvailable-"))]
 
 
 def _skipped_checks(spec: NodeSpec) -> tuple[str, ...]:

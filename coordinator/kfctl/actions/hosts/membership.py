@@ -73,7 +73,7 @@ async def _replace(config: Path, arguments: ResetArguments, timeout: float, outp
         try:
             raise_unless_succeeded(await follow(lambda: client.states(operation.id), report, timeout))
             command = await join_command(client, failed.role, host=successor, pool=failed.pool)
-            text = f"{failed_host} was removed. To replace it, run on {successor}:\n\n    {command}"
+            text = f"{failed_host} was removed. To replace it, run on the new {successor}:\n\n    {command}"
             report.result(text, id=operation.id, status="succeeded", host=successor, joinCommand=command)
         finally:
             report.close()

@@ -151,11 +151,18 @@ async def check_no_node(coordinator: Coordinator, token: TokenRecord, name: str)
             f"cannot check whether a Node named {name} exists: the Kubernetes API does not respond",
             f"check `kfctl status` and try again, or {hint}",
         ) from error
-    if exists:
-        raise Refused(
-            f"a Kubernetes Node named {name} already exists, and this token is only for new hosts",
-            f"if this host is that node, {hint}; otherwise rename this host",
+    if not exists:
+        return
+    # An adoption keeps the node running. Any later join needs a host on which no kubelet is set up.
+    if coordinator.records.require_cluster().bootstrapped:
+        hint = (
+            f"run `kfctl token create --role {token.role} --host {name}` on a control-plane host; on this host, run "
+            "`kubeadm reset` if it joined with kubeadm, which deletes its pods, and then the printed command"
         )
+    raise Refused(
+        f"a Kubernetes Node named {name} already exists, and this token is only for new hosts",
+        f"if this host is that node, {hint}; otherwise rename this host",
+    )
 
 
 async def _is_node(coordinator: Coordinator, name: str) -> bool:

@@ -52,10 +52,13 @@ def check_unique(facts: Facts, hosts: list[HostRecord], sessions: AgentSessions)
         if has_same_name and has_same_machine_id:
             return host
         if has_same_name:
-            raise Refused(
-                f"another host named {facts.hostname} already exists with a different machine-id",
-                f"rename this host, or remove the other one with `{_removal_command(host.name, sessions)}`",
-            )
+            hint = f"rename this host, or remove the other one with `{_removal_command(host.name, sessions)}`"
+            if sessions.session(host.name).connections == 0:
+                hint += (
+                    f"; if this host replaces it, run `kfctl node remove {host.name} --replace-with {host.name}` "
+                    "instead, and then the command that it prints"
+                )
+            raise Refused(f"another host named {facts.hostname} already exists with a different machine-id", hint)
         if has_same_machine_id:
             raise Refused(
                 f"this host has the same machine-id as {host.name}",

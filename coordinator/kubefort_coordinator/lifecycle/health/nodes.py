@@ -9,7 +9,9 @@ from kubefort.model.document import Object
 from kubefort.model.reports import fixes
 from kubefort.model.reports.fixes import Fix, Fixes, argument
 from kubefort.model.reports.health import ALLOW_WORKLOADS, Finding
+from kubefort.model.settings.cluster import CONTROL_PLANE, WORKER
 from kubefort.model.text import format_names, one_line
+from kubefort.model.versions import ROLE_KEY
 
 from kubefort_coordinator.core.clients.kubernetes.client import (
     MANY,
@@ -136,7 +138,7 @@ async def check_nodes(
 
     unmanaged = [name for name in facts.readiness if name not in enrolled]
     if hosts := tuple(name for name in unmanaged if not facts.is_ready(name)):
-        problems.append(_report_unmanaged_not_ready(facts, hosts))
+        problems.append(await _report_unmanaged_not_ready(api, facts, hosts))
     return problems + await _check_serving_requests(api, set(unmanaged))
 
 
@@ -172,7 +174,10 @@ def _report_not_ready(facts: _NodeFacts, hosts: tuple[str, ...], show_logs: Fix)
     return findings.NODE_NOT_READY.report(message, facts.describe_causes(hosts), fixes=todo, hosts=hosts)
 
 
-def _report_unmanaged_not_ready(facts: _NodeFacts, hosts: tuple[str, ...]) -> Finding:
+async def _report_unmanaged_not_ready(api: KubernetesClient, facts: _NodeFacts, hosts: tuple[str, ...]) -> Finding:
+    """Report Nodes without an agent. One whose kubelet reports has a host, which can join; any other may have none."""
+    nodes = await asyncio.gather(*(api.get("Node", host) for host in hosts[: fixes.MAX_HOSTS]))
+    joins = [_join_with_kfctl(node) for node in nodes if node and _is_kubelet_reporting(node)]
     when = "only if its host was removed, for example before a restore"
     deletions = [
         fixes.run("kubectl", "delete", "node", argument(host), when=when, destructive=True)
@@ -181,10 +186,27 @@ def _report_unmanaged_not_ready(facts: _NodeFacts, hosts: tuple[str, ...]) -> Fi
     return findings.NODE_NOT_READY.report(
         f"nodes that Kubefort does not manage are not Ready: {format_names(hosts)}",
         facts.describe_causes(hosts),
-        fixes=(_describe_node(hosts[0]), *deletions),
+        fixes=(_describe_node(hosts[0]), *joins, *deletions),
         hosts=hosts,
         severity="warning",
     )
+
+
+def _is_kubelet_reporting(node: Object) -> bool:
+    """Return whether a Node's kubelet runs. Kubernetes sets Ready to Unknown once it has fallen silent."""
+    conditions = node.get("status", {}).get("conditions") or ()
+    return any(condition.get("type") == "Ready" and condition.get("status") != "Unknown" for condition in conditions)
+
+
+def _join_with_kfctl(node: Object) -> Fix:
+    """Return the steps that turn a node from `kubeadm join` into a host. Only a token for its name admits it."""
+    name = argument(node["metadata"]["name"])
+    role = CONTROL_PLANE if ROLE_KEY in (node["metadata"].get("labels") or {}) else WORKER
+    next_steps = (
+        f"if {name} joined with kubeadm: then, as root on {name}, install Kubefort, run `kubeadm reset`, "
+        "which deletes its pods, and run the printed `kfctl join` command"
+    )
+    return fixes.by_hand(next_steps, "kfctl", "token", "create", "--role", role, "--host", name)
 
 
 def _describe_node(node: str) -> Fix:

@@ -141,14 +141,16 @@ def _require_etcd_fault_tolerance(host: HostRecord, coordinator: Coordinator) ->
 
 
 def _check_successor(host: HostRecord, successor: str, coordinator: Coordinator) -> None:
-    """Raise Refused unless the host is disconnected, and its successor has yet to join."""
+    """Raise Refused unless the host is disconnected, and its successor has yet to join or takes its name."""
     check_host_name(successor)
+    keeps_name = successor == host.name
     if coordinator.sessions.session(host.name).connections:
-        raise Refused(
-            f"cannot replace {host.name}: its agent is still connected",
-            f"join {successor}, then run `kfctl node remove {host.name}`, which drains the node first",
-        )
-    if coordinator.records.host(successor) is not None:
+        removal = f"run `kfctl node remove {host.name}`, which drains the node first"
+        hint = f"join {successor}, then {removal}"
+        if keeps_name:
+            hint = f"{removal}, then `kfctl token create --role {host.role} --host {host.name}`"
+        raise Refused(f"cannot replace {host.name}: its agent is still connected", hint)
+    if not keeps_name and coordinator.records.host(successor) is not None:
         raise Refused(
             f"{successor} has already joined and has its own labels and taints",
             f"run `kfctl node remove {host.name} --force`, then `kfctl node label {successor} ...`",
@@ -328,6 +330,8 @@ def resume_risk(stopped: OperationRecord, coordinator: Coordinator) -> Risk:
 
 
 def title(arguments: ResetArguments) -> str:
+    if arguments.successor == arguments.host:
+        return f"Replace {arguments.host}"
     if arguments.successor:
         return f"Replace {arguments.host} with {arguments.successor}"
     if arguments.drain is None:

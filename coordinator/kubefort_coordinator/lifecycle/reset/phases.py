@@ -292,6 +292,8 @@ class DeleteHost(Phase):
 
     def _delete_record(self, coordinator: Coordinator, host: HostRecord) -> None:
         self._keep_labels_and_taints(coordinator, host)
+        if self.successor:
+            _forget_declared_address(coordinator, self.successor)
         if is_endpoint(host, coordinator):
             coordinator.publisher.update_cluster(removed_endpoint=host.address)
         coordinator.records.delete_host(self.host)
@@ -323,6 +325,14 @@ class DeleteHost(Phase):
                 del node_metadata[oldest]
             node_metadata[name] = msgspec.structs.replace(metadata, removed=coordinator.clock())
         coordinator.publisher.update_cluster(node_metadata=node_metadata)
+
+
+def _forget_declared_address(coordinator: Coordinator, name: str) -> None:
+    """Let a new machine join with its own address, and not with the one that the bootstrap had for its name."""
+    expected = []
+    for entry in coordinator.records.require_cluster().expected:
+        expected.append(msgspec.structs.replace(entry, address="") if entry.name == name else entry)
+    coordinator.publisher.update_cluster(expected=tuple(expected))
 
 
 def node_deletion(name: str) -> writes.Write:

@@ -114,6 +114,24 @@ async def test_node_of_another_cluster_is_an_error(host: Host, place: Place) -> 
     assert (check.name, check.severity) == ("FileAvailable--etc-kubernetes-kubelet.conf", "error")
 
 
+@pytest.mark.parametrize("is_ignored", [False, True])
+async def test_a_node_gets_one_error_whose_reset_also_frees_its_ports(
+    host: Host, place: Place, monkeypatch: pytest.MonkeyPatch, *, is_ignored: bool
+) -> None:
+    async def listening(root: Path) -> set[int]:
+        return {10250}
+
+    monkeypatch.setattr(ports, "listening", listening)
+    place("/etc/kubernetes/kubelet.conf", "kind: Config")
+    place("/etc/kubernetes/manifests/etcd.yaml", "kind: Pod")
+    spec = msgspec.structs.replace(WORKER, ignored_checks=(disks.MEMBERSHIP_CHECK,) if is_ignored else ())
+    failed = await preflight(host, spec, only=("FileAvailable", "DirAvailable", "Port"))
+    errors = [check.name for check in failed if check.severity == "error"]
+    assert errors == (
+        ["DirAvailable--etc-kubernetes-manifests", "Port-10250"] if is_ignored else [disks.MEMBERSHIP_CHECK]
+    )
+
+
 async def test_slow_etcd_disk_is_reported(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disks, "_fsync_latency", lambda directory: 0.042)
     (check,) = await disks.etcd_latency(host, MASTER)
