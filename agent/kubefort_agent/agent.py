@@ -88,7 +88,13 @@ class Agent:
             is_reconnecting=stream.is_reconnecting,
             on_progress=self._report.download_progressed,
         )
-        self._host = Host(root, source=self._client, current_spec=stream.current_spec, event=self._emit_warning)
+        self._host = Host(
+            root,
+            source=self._client,
+            current_spec=stream.current_spec,
+            stored_spec=self._stored_spec,
+            event=self._emit_warning,
+        )
         self._ledger = Ledger(host_paths.path(paths.LEDGER), desired.undo_steps)
         scope = Scope(self._host, self._report, self._stored_spec, desired.probes)
 

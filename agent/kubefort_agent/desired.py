@@ -14,11 +14,12 @@ from kubefort.kubeadm.proxy import proxy_address, proxy_mode
 from kubefort.kubeadm.run_modes import run_modes, runs_proxy
 from kubefort.model.document import encode
 from kubefort.model.hosts.spec import NodeSpec, minor_of
+from kubefort.model.settings.defaults import FILES_HAVE_HEADERS
 from kubefort.model.settings.keys import SIGNING
 from kubefort.system.etcdutl import TOOLS
 from kubefort.system.paths import ETCD_DATA, KUBERNETES, PKI
 
-from kubefort_agent.core.components import component, disks, host_files, kernel_settings
+from kubefort_agent.core.components import component, disks, host_files, kernel_settings, kube_proxy
 from kubefort_agent.core.components.bundled_runtime import planned_facts, with_bundled_runtime
 from kubefort_agent.core.components.component import Context
 from kubefort_agent.core.components.coordinator import coordinator
@@ -42,6 +43,7 @@ from kubefort_agent.core.resources.docker_image import DockerImage
 from kubefort_agent.core.resources.etcd_data import EtcdData
 from kubefort_agent.core.resources.etcd_origin import EtcdOrigin
 from kubefort_agent.core.resources.firewall import Firewall
+from kubefort_agent.core.resources.headers import Headers, paths_with_header
 from kubefort_agent.core.resources.image import Image
 from kubefort_agent.core.resources.kubeconfig import Kubeconfig
 from kubefort_agent.core.resources.kubectl import KubectlConfig
@@ -102,7 +104,8 @@ def resources(spec: NodeSpec, facts: HostFacts) -> tuple[Resource, ...]:
     ordered = with_runtime_state(ordered, context.spec)
     if facts.selinux:
         ordered = labelled(ordered)
-    return tuple(ordered)
+    host_resources = tuple(ordered)
+    return (*host_resources, *_headers(spec, host_resources))
 
 
 DESIRED = Desired(
@@ -113,6 +116,13 @@ DESIRED = Desired(
     before_apply=(move_vip_before_restart, leave_before_bird_restarts),
     undo_steps=(LeaveVipGroup, WithdrawServiceAddresses),
 )
+
+
+def _headers(spec: NodeSpec, host_resources: Sequence[Resource]) -> Iterator[Resource]:
+    # kube-proxy watches its file, and exits if it changes. That file gets its header when it is next written.
+    paths = tuple(path for path in paths_with_header(host_resources) if path != kube_proxy.CONFIG)
+    if paths and spec.defaults_version >= FILES_HAVE_HEADERS:
+        yield Headers(paths)
 
 
 def _resources_by_stage(spec: NodeSpec, facts: HostFacts, context: Context) -> Iterator[Resource]:

@@ -54,6 +54,7 @@ class Host(HostPaths):
     Attributes:
         check_cache: For each key, the change token at which an expensive check last passed.
         current_spec: Returns the spec that the coordinator has sent on the open connection, or None if there is none.
+        stored_spec: Returns the spec on the host's disk, or None if there is none.
         event: Emits a warning event with a reason, a message and lines of detail.
     """
 
@@ -63,6 +64,7 @@ class Host(HostPaths):
     routes: Routes = field(default_factory=Routes)
     check_cache: dict[str, object] = field(default_factory=dict)
     current_spec: Callable[[], NodeSpec | None] = field(default=lambda: None)
+    stored_spec: Callable[[], NodeSpec | None] = field(default=lambda: None)
     event: Callable[[str, str, tuple[str, ...]], None] = field(default=lambda *_: None)
 
     def __post_init__(self) -> None:

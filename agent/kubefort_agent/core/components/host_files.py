@@ -47,7 +47,9 @@ def resources(context: Context) -> Iterator[Resource]:
         yield kind(Path(file.path), (content,), mode=int(file.mode, 8))
     yield from _registries(cluster, Path(context.facts.containerd_certs_dir))
     if cluster.proxy is not None:
-        yield OperatorFile(PROXY_ENVIRONMENT, tuple(_proxy_environment(cluster.proxy, no_proxy(spec))))
+        yield OperatorFile(
+            PROXY_ENVIRONMENT, tuple(_proxy_environment(cluster.proxy, no_proxy(spec))), is_generated=True
+        )
         drop_in = f"[Service]\nEnvironmentFile=-{PROXY_ENVIRONMENT}\n".encode()
         for unit in ("containerd.service", "kubelet.service"):
             yield File(Path(f"/etc/systemd/system/{unit}.d/kubefort-proxy.conf"), drop_in, unit=unit)
@@ -77,7 +79,9 @@ def _registries(cluster: Cluster, directory: Path) -> Iterator[Resource]:
             ca = Insert(host_files.secret_name(registry.ca_file))
             yield OperatorFile(directory / name / "kubefort-ca.pem", (ca,), 0o644)
         if registry.mirrors or registry.ca_file or registry.insecure_skip_verify or registry.plain_http:
-            yield OperatorFile(directory / name / "hosts.toml", tuple(_hosts_toml(cluster, name, directory)))
+            yield OperatorFile(
+                directory / name / "hosts.toml", tuple(_hosts_toml(cluster, name, directory)), is_generated=True
+            )
         if registry.username:
             # kubelet finds Docker Hub's credentials only under this URL.
             login_name = "https://index.docker.io/v1/" if name == _DOCKER_HUB else name

@@ -6,6 +6,7 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
+from kubefort.model.settings.defaults import FILES_HAVE_HEADERS
 from kubefort.redaction.config_lines import redact
 from kubefort.system import file_status, files
 
@@ -13,7 +14,7 @@ from kubefort_agent.core.resources.base import Resource
 from kubefort_agent.core.resources.starts import forget_start
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
-from kubefort_agent.system import Host
+from kubefort_agent.system import Host, header
 
 MAX_ADDED_LINES = 40
 _GROUP_AND_OTHERS = 0o077
@@ -45,10 +46,20 @@ class File(Resource):
     async def apply(self, host: Host) -> None:
         if self.unit:  # do this first, so that a crash after the write cannot lose the restart
             forget_start(host, self.unit)
-        files.write(host.path(self.path), self.content, self.mode)
+        write_generated(host, self.path, self.content, self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (restore_step(host, self.path),)
+
+
+def write_generated(host: Host, path: Path, content: bytes, mode: int = 0o644) -> None:
+    """Write a file whose content Kubefort generates, with a header if the file and the host's defaults allow one."""
+    spec = host.stored_spec()
+    # A host with older defaults can be rolled back to an agent that would take the header for an edit.
+    has_headers = spec is not None and spec.defaults_version >= FILES_HAVE_HEADERS
+    if has_headers and content and header.is_allowed_in(path):
+        content = header.of(path) + content
+    files.write(host.path(path), content, mode)
 
 
 def _is_private(mode: int) -> bool:
@@ -56,13 +67,18 @@ def _is_private(mode: int) -> bool:
 
 
 def difference(actual: Path, name: Path, content: bytes, mode: int, *, secret: bool = False) -> tuple[str, ...]:
-    """Return how the file at `actual` differs, labelled with `name`. Non-secret text is shown as a unified diff."""
+    """Return how the file at `actual` differs, apart from its header. Non-secret text is shown as a unified diff.
+
+    `name` is the file's path on the host.
+    """
     try:
         actual_content = actual.read_bytes()
         actual_mode = stat.S_IMODE(actual.stat().st_mode)
     except FileNotFoundError:
         return (f"{name}: is missing",)
     lines: list[str] = []
+    if actual_content != content:  # otherwise a header is part of the wanted content
+        actual_content = header.removed(name, actual_content)
     if actual_content != content:
         if secret or _has_credentials(actual_content) or _has_credentials(content):
             lines.append(f"{name}: content differs")

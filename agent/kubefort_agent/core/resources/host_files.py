@@ -11,7 +11,7 @@ from kubefort.errors import InvalidInput
 from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import difference, restore_step
+from kubefort_agent.core.resources.file import difference, restore_step, write_generated
 from kubefort_agent.core.resources.secret import CACHE_DIRECTORY
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreLogin, read_logins, write_logins
@@ -53,11 +53,16 @@ class Insert:
 
 @dataclass(frozen=True)
 class OperatorFile(Resource):
-    """A file that consists of text and secrets. A Secret resource must have fetched each secret before."""
+    """A file that consists of text and secrets. A Secret resource must have fetched each secret before.
+
+    Attributes:
+        is_generated: Kubefort generates the text, so the file gets a header. An entry of `files` gets none.
+    """
 
     path: Path
     parts: tuple[str | Part, ...]
     mode: int = 0o600
+    is_generated: bool = False
 
     @property
     def key(self) -> str:
@@ -78,7 +83,10 @@ class OperatorFile(Resource):
         return difference(host.path(self.path), self.path, content, self.mode, secret=True)
 
     async def apply(self, host: Host) -> None:
-        files.write(host.path(self.path), self.content(host), self.mode)
+        if self.is_generated:
+            write_generated(host, self.path, self.content(host), self.mode)
+        else:
+            files.write(host.path(self.path), self.content(host), self.mode)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (restore_step(host, self.path),)

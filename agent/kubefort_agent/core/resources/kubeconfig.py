@@ -10,10 +10,9 @@ from kubefort.config import kubectl_yaml
 from kubefort.errors import MALFORMED
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.kubeadm.documents import kubeconfig
-from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import restore_step
+from kubefort_agent.core.resources.file import restore_step, write_generated
 from kubefort_agent.core.resources.pair import PemPair, check_period, stored_pair, valid_pair
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
@@ -93,7 +92,7 @@ class Kubeconfig(Resource):
         else:
             certificate, key = await self._credentials(host, ca)
             document = self.document(ca, certificate, key)
-        files.write(host.path(self.path), kubectl_yaml.dump(document, sort_keys=False), 0o600)
+        write_generated(host, self.path, kubectl_yaml.dump(document, sort_keys=False).encode(), 0o600)
 
     async def _credentials(self, host: Host, ca: bytes) -> PemPair:
         """Return a valid certificate and key: from the current file, from the cache, or newly issued."""

@@ -13,8 +13,8 @@ from kubefort_agent.system.systemd import UNITS
 
 UNIT = "kubefort-kernel-limits.service"
 
-_PATH = UNITS / UNIT
-_LINK = Symlink(UNITS / "multi-user.target.wants" / UNIT, str(_PATH))
+PATH = UNITS / UNIT
+_LINK = Symlink(UNITS / "multi-user.target.wants" / UNIT, str(PATH))
 _CONTENT = """\
 # Written by kubefort-agent. To choose another value for a limit, set it in /etc/sysctl.d.
 [Unit]
@@ -52,7 +52,7 @@ class LimitsAtBoot(Resource):
     key = f"unit {UNIT}"
     check_interval_s = 60.0
     # The owner may set a limit and reboot right afterwards.
-    watched = (_PATH, _LINK.path, Path("/etc/sysctl.conf"), Path("/etc/sysctl.d/*"))
+    watched = (PATH, _LINK.path, Path("/etc/sysctl.conf"), Path("/etc/sysctl.d/*"))
 
     async def diff(self, host: Host) -> tuple[str, ...]:
         return await self._file(host).diff(host) + await _LINK.diff(host)
@@ -68,7 +68,7 @@ class LimitsAtBoot(Resource):
         commands = [_command(limit) for limit in self.limits if not limit.is_set_by_owner(host)]
         if not commands:  # systemd rejects a service without a command
             commands = ["ExecStart=/bin/true"]
-        return File(_PATH, _CONTENT.format(commands="\n".join(commands)).encode())
+        return File(PATH, _CONTENT.format(commands="\n".join(commands)).encode())
 
 
 def _command(limit: KernelLimit) -> str:

@@ -7,10 +7,8 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.system import files
-
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import difference, restore_step
+from kubefort_agent.core.resources.file import difference, restore_step, write_generated
 from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
@@ -46,7 +44,7 @@ class LiveFile(Resource):
 
     async def apply(self, host: Host) -> None:
         """Write the file and signal the running processes. A process that starts later reads the new file anyway."""
-        files.write(host.path(self.path), self.content, 0o644)
+        write_generated(host, self.path, self.content)
         for pid in processes.masters(self.process, str(self.path), host.root):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, self.signal)

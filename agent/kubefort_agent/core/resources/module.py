@@ -5,10 +5,9 @@ from pathlib import Path
 
 from kubefort.errors import KubefortError
 from kubefort.model.hosts import reasons
-from kubefort.system import files
 
 from kubefort_agent.core.resources.base import Resource, ResourceError
-from kubefort_agent.core.resources.lines import has_line, with_line
+from kubefort_agent.core.resources.lines import add_line, has_line
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RemoveLine
 from kubefort_agent.system import Host, kernel
@@ -36,7 +35,7 @@ class Module(Resource):
         return tuple(lines)
 
     async def apply(self, host: Host) -> None:
-        files.write(host.path(PATH), with_line(host.path(PATH), self.name, first_word=self.name))
+        add_line(host, PATH, self.name, first_word=self.name)
         if not kernel.has_module(self.name, host.root):
             error = await kernel.load_module(self.name, host.root)
             if error:

@@ -6,11 +6,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from kubefort.kubeadm.addresses import parse_address
-from kubefort.system import files
 from kubefort.system.paths import CONFIG
 
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import difference, restore_step
+from kubefort_agent.core.resources.file import difference, restore_step, write_generated
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.system.host import Host
 
@@ -61,7 +60,7 @@ class PodResolvConf(Resource):
         return difference(host.path(PATH), PATH, self._content(host), 0o644)
 
     async def apply(self, host: Host) -> None:
-        files.write(host.path(PATH), self._content(host), 0o644)
+        write_generated(host, PATH, self._content(host))
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return (restore_step(host, PATH),)

@@ -3,10 +3,8 @@
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort.system import files
-
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import difference, restore_step
+from kubefort_agent.core.resources.file import difference, restore_step, write_generated
 from kubefort_agent.core.resources.starts import forget_start
 from kubefort_agent.core.resources.undo import ReloadLogind, Undo
 from kubefort_agent.system import logind
@@ -33,7 +31,7 @@ class ShutdownDelay(Resource):
     async def apply(self, host: Host) -> None:
         if logind.inhibit_delay(host.root) < self.seconds:  # the kubelet reads the limit only at startup
             forget_start(host, "kubelet.service")
-        files.write(host.path(PATH), self._content(host), 0o644)
+        write_generated(host, PATH, self._content(host))
         await logind.reload()
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:

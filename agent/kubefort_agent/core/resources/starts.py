@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kubefort.system import file_status, files
 
-from kubefort_agent.system import Host
+from kubefort_agent.system import Host, header
 
 RECORDS = Path("/var/lib/kubefort/units")
 RESTART_DUE = RECORDS / "containerd.restart"
@@ -43,9 +43,9 @@ def forget_start(host: Host, unit: str) -> None:
 
 
 def digest_of(host: Host, paths: Iterable[Path]) -> str:
-    """Return the hexadecimal SHA-256 of the files' contents. Missing files count as empty."""
+    """Return the hexadecimal SHA-256 of the files' contents without headers. Missing files count as empty."""
     digest = hashlib.sha256()
     for path in paths:
         with contextlib.suppress(FileNotFoundError):
-            digest.update(host.path(path).read_bytes())
+            digest.update(header.removed(path, host.path(path).read_bytes()))
     return digest.hexdigest()

@@ -10,15 +10,15 @@ from kubefort.disks import etcd_would_found
 from kubefort.errors import MALFORMED
 from kubefort.kubeadm.names import READ_AT_START
 from kubefort.model.hosts import reasons
-from kubefort.system import file_status, files
+from kubefort.system import file_status
 from kubefort.system.paths import MANIFESTS
 
 from kubefort_agent.core.resources import static_pod_control
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import difference, text_difference
+from kubefort_agent.core.resources.file import difference, text_difference, write_generated
 from kubefort_agent.core.resources.starts import digest_of, record_start, started_with
 from kubefort_agent.core.resources.undo import StopStaticPod, Undo
-from kubefort_agent.system import Host
+from kubefort_agent.system import Host, header
 
 _IGNORED_FIELDS = {"creationTimestamp", "status", "startupProbe", READ_AT_START}
 _IGNORED_FLAGS = ("--initial-cluster", "--shutdown-")
@@ -114,7 +114,7 @@ class StaticPod(Resource):
         if kubeadm_manifest and _are_equivalent(kubeadm_manifest, manifest):
             record_start(host, self.path.name, self._adoption_digest(host))  # marks kubeadm's manifest as kept
             return
-        if static_pod_control.is_blocked(host, self.name, self.data) and host.path(self.path).read_bytes() == manifest:
+        if static_pod_control.is_blocked(host, self.name, self.data) and self._stored_manifest(host) == manifest:
             # The manifest is right, but kubelet starts the pod only after a restart.
             await host.systemd.restart("kubelet.service")
             return
@@ -123,12 +123,15 @@ class StaticPod(Resource):
         if is_new_manifest:
             await self.stop(host)
             record_start(host, self.path.name, digest)
-        files.write(host.path(self.path), manifest, 0o600)
+        write_generated(host, self.path, manifest, 0o600)
 
     async def stop(self, host: Host) -> None:
         """Stop the pod. The start record is removed last, so that a failed or interrupted stop is retried."""
         if file_status.exists(host.path(self.path)) or started_with(host, self.path.name):
             await StopStaticPod(self.name, self.ports, self.data).run(host)
+
+    def _stored_manifest(self, host: Host) -> bytes:
+        return header.removed(self.path, host.path(self.path).read_bytes())
 
     def _stamped_manifest(self, host: Host) -> bytes:
         if not self.read_at_start:

@@ -9,7 +9,7 @@ from kubefort.model.hosts import reasons
 from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources.base import Resource, ResourceError
-from kubefort_agent.core.resources.lines import has_line, with_line
+from kubefort_agent.core.resources.lines import add_line, has_line
 from kubefort_agent.core.resources.undo import RestoreSavedSysctl, RestoreSysctl, Undo
 from kubefort_agent.core.resources.undo_files import RemoveDirectory, RemoveLine
 from kubefort_agent.system import Host, kernel, overrides
@@ -50,7 +50,7 @@ class Sysctl(Resource):
         return tuple(lines)
 
     async def apply(self, host: Host) -> None:
-        files.write(host.path(PATH), with_line(host.path(PATH), self.line, first_word=self.name))
+        add_line(host, PATH, self.line, first_word=self.name)
         if kernel.read_sysctl(self.name, host.root) == self._normalized_value:
             return
         try:
@@ -95,7 +95,7 @@ class ChosenSysctl(Sysctl):
             files.write(host.path(self._saved_path), current, 0o600)
         if current != self._normalized_value:
             self._set(host)
-        files.write(host.path(PATH), with_line(host.path(PATH), self.line, first_word=self.name))
+        add_line(host, PATH, self.line, first_word=self.name)
 
     def _set(self, host: Host) -> None:
         try:

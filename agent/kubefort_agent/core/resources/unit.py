@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kubefort.errors import KubefortError
-from kubefort.system import file_status, files
+from kubefort.system import file_status
 
 from kubefort_agent.core.resources import static_pod_control
 from kubefort_agent.core.resources.base import Resource
-from kubefort_agent.core.resources.file import File, difference, restore_step
+from kubefort_agent.core.resources.file import File, difference, restore_step, write_generated
 from kubefort_agent.core.resources.starts import digest_of, record_start, started_with
 from kubefort_agent.core.resources.undo import ReloadSystemd, RemoveUnit, RestoreUnit, Undo
 from kubefort_agent.system import Host
@@ -95,7 +95,7 @@ class Unit(Resource):
     async def apply(self, host: Host) -> None:
         systemd = host.systemd
         if self._unit_file_differences(host):
-            files.write(host.path(self.path), self.content, self.mode)
+            write_generated(host, self.path, self.content.encode(), self.mode)
             await systemd.reload()
         elif await self._needs_reload(host):
             await systemd.reload()

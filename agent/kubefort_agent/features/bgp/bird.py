@@ -160,7 +160,9 @@ def resources(context: Context) -> Iterator[Resource]:
     # An operator who ignores the preflight check BGP also accepts other routing daemons.
     ignores_clashes = any(name.lower() in ("bgp", "all") for name in spec.ignored_checks)
     yield RequiredBinary(BINARY, "bird2")
-    yield BirdConfig(CONFIG, tuple(configuration(settings, spec.node)), peers=() if ignores_clashes else peers)
+    yield BirdConfig(
+        CONFIG, tuple(configuration(settings, spec.node)), is_generated=True, peers=() if ignores_clashes else peers
+    )
     yield Unit(bgp.UNIT, unit(settings), restart_on=context.restarted(bgp.COMPONENT))
 
 

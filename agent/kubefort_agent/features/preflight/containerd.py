@@ -19,7 +19,7 @@ from kubefort_agent.core.resources.containerd_merge import hosts_files, legacy_r
 from kubefort_agent.core.resources.containerd_plan import ContainerdPlan
 from kubefort_agent.core.resources.host_files import OperatorFile
 from kubefort_agent.core.resources.pod_mtu import CNI_CONFIG
-from kubefort_agent.system import Host, facts
+from kubefort_agent.system import Host, facts, header
 from kubefort_agent.system.config_edits import changed_keys, get, local, read
 
 NAME = "ContainerdConfig"
@@ -132,7 +132,7 @@ def _displaced_files(host: Host, hosts_toml: Path) -> list[str]:
         # containerd uses the certificates in the directory only while there is no hosts.toml.
         files = host.path(hosts_toml.parent).glob("*")
         return sorted(file.name for file in files if file.suffix in (".crt", ".cert"))
-    is_written_by_kubefort = content.startswith(host_files.HOSTS_HEADER.encode())
+    is_written_by_kubefort = header.removed(hosts_toml, content).startswith(host_files.HOSTS_HEADER.encode())
     return [] if is_written_by_kubefort else [hosts_toml.name]
 
 

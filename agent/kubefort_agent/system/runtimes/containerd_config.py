@@ -13,7 +13,7 @@ from typing import Any
 from kubefort.errors import InvalidInput, KubefortError
 from kubefort.model.releases.runtimes import has_change
 
-from kubefort_agent.system import processes, unit_files
+from kubefort_agent.system import header, processes, unit_files
 from kubefort_agent.system.binary_versions import installed_version, last_known_version
 from kubefort_agent.system.config_edits import Data, Edits, Key, get, read
 from kubefort_agent.system.config_formats import TOML
@@ -208,7 +208,8 @@ def _location_flags(words: Sequence[str]) -> dict[str, str]:
 
 def has_bundled_unit(root: Path) -> bool:
     """Return whether containerd.service is the unit of the bundle's containerd."""
-    return any(text.startswith(BUNDLED_UNIT) for text in _unit_files(root).values())
+    own_header = header.of(Path(_BUNDLED_UNIT_PATH)).decode()
+    return any(text.removeprefix(own_header).startswith(BUNDLED_UNIT) for text in _unit_files(root).values())
 
 
 def bundle_blocker(root: Path) -> str | None:

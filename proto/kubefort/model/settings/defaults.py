@@ -2,7 +2,7 @@
 
 A cluster keeps the version with which it was created, so an omitted setting never gets a default that is newer.
 A host has a version too, which decides its flags and files. It gets the newest one in its next rollout, or at once if
-that changes nothing on the host.
+that restarts nothing on the host.
 """
 
 import re
@@ -23,6 +23,9 @@ HAPROXY_NAMES_DIFFER = 2
 KUBELET_FLAGS_ARE_ESCAPED = 2
 """From this version on, systemd neither splits a value of a kubelet flag nor removes its quotes and backslashes."""
 SPECIAL_TO_SYSTEMD = re.compile(r"""[ '"\\]""")
+
+FILES_HAVE_HEADERS = 2
+"""From this version on, Kubefort's files start with a comment. That restarts nothing, so it is not a HostChange."""
 
 NEWER_SETTINGS = {"store": FIRST, "deadHostSeconds": FIRST, "denyExternalIPs": 2, "networkPolicies": 2}
 """A path in cluster.yaml → the version that gave it its present default. Clusters from before 0.1.0 can have 0."""
