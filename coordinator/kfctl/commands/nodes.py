@@ -21,8 +21,9 @@ def command(config: Path, /, output: Output, **selectors: Any) -> None:
     """List the cluster's hosts.
 
     The output shows each host's role, address, stage (how far it has joined; "node" means fully joined) and status,
-    when its agent last reported, and whether its containerd is the host's own or the bundle's. It also shows the
-    running kernel, the uptime, and whether the host requires a reboot (see `kfctl node reboot`).
+    when its agent last reported, the versions of containerd and runc, and whether each is the host's own or the
+    bundle's. It also shows the version of etcd, the running kernel, the uptime, and whether the host requires a reboot
+    (see `kfctl node reboot`).
 
     Unhealthy hosts come first. If there are many hosts, a summary is printed to standard error before the table.
 
@@ -43,4 +44,4 @@ def command(config: Path, /, output: Output, **selectors: Any) -> None:
     else:
         if overview.summary.hosts > SCREENFUL:
             click.echo(f"Hosts {counts(overview.summary)}\n", err=True)
-        click.echo(hosts(overview, boots=True))
+        click.echo(hosts(overview, wide=True))

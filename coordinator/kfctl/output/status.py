@@ -121,22 +121,26 @@ def coverage(health: ClusterHealth) -> str:
     return f"{health.answered} hosts just now; the other results are up to {duration(health.max_age)} old"
 
 
-def hosts(overview: Overview, *, boots: bool = False) -> str:
-    """Return the table of hosts. With `boots`, add the kernel, the uptime and whether a reboot is required."""
+def hosts(overview: Overview, *, wide: bool = False) -> str:
+    """Return the table of hosts. With `wide`, add runc, etcd, the kernel, the uptime and the need to reboot."""
     heading = ["HOST", "ROLE", "ADDRESS", "STAGE", "STATUS", "LAST SEEN", "AGENT", "CONTAINERD"]
+    if wide:
+        heading += ["RUNC", "ETCD"]
     has_pools = any(host.pool for host in overview.hosts)
     if has_pools:
         heading.append("POOL")
-    if boots:
+    if wide:
         heading += ["KERNEL", "UPTIME", "REBOOT"]
     rows = [heading]
     for host in overview.hosts:
         last_seen = f"{duration(overview.time - host.last_seen)} ago" if host.last_seen else "never"
         agent_version = host.status.version if host.status else ""
         row = [host.name, host.role, host.address, host.stage, host.state, last_seen, agent_version, _containerd(host)]
+        if wide:
+            row += [_runc(host), host.etcd_version or "-"]
         if has_pools:
             row.append(host.pool or "-")
-        if boots:
+        if wide:
             row += _boot_cells(host)
         rows.append(row)
     return columns(rows)
@@ -164,6 +168,16 @@ def _containerd(host: HostOverview) -> str:
     if runtime.bundled_containerd:
         return f"{runtime.bundled_containerd} (bundle)"
     return f"{runtime.own_containerd} (host)" if runtime.own_containerd else "none"
+
+
+def _runc(host: HostOverview) -> str:
+    """Return the version of runc and its source. It is unknown with crun, and with an agent of Kubefort 0.1.0."""
+    runtime = host.status.runtime if host.status else None
+    if runtime is None:
+        return ""
+    if runtime.bundled_runc:
+        return f"{runtime.bundled_runc} (bundle)"
+    return f"{runtime.own_runc} (host)" if runtime.own_runc else "unknown"
 
 
 def _operation(operation: OperationState, now: float) -> str:

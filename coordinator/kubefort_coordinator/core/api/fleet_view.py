@@ -60,6 +60,7 @@ def describe(
         run_modes=modes,
         kubernetes_version=running_version(cluster, host) if cluster else "",
         upgrading_to=open_upgrade.version if open_upgrade else "",
+        etcd_version=_member_version(coordinator, host),
         identity=host.identity(now),
         paused_until=host.paused_until,
         labels=host.node_labels,
@@ -73,6 +74,17 @@ def describe(
         published=coordinator.publisher.published.get(host.name, 0.0),
         **feature_fields,
     )
+
+
+def _member_version(coordinator: Coordinator, host: HostRecord) -> str:
+    """Return the version of etcd that a host is told to run, or "" if it has no member or a bundle is missing."""
+    if host.etcd is None:
+        return ""
+    try:
+        version = coordinator.publisher.spec(host.name).running.cluster.kubernetes_version
+        return version_overrides.etcd_version(coordinator.bundles, version, host.overrides)
+    except KubefortError:
+        return ""
 
 
 def without_hosts(coordinator: Coordinator, operations: Iterable[OperationState]) -> Overview:

@@ -65,6 +65,7 @@ class HostOverview(Document, frozen=True):
         power: Set if the host is fenced, or has a BMC and is disconnected.
         left_out: A restore went on without the host, which could form a second cluster if it starts.
         pool: The name of the host's node pool, or "".
+        etcd_version: The version of etcd that the host is told to run; "" if it has no member, or if that is unknown.
     """
 
     name: str
@@ -94,6 +95,7 @@ class HostOverview(Document, frozen=True):
     power: HostPower | None = None
     left_out: bool = False
     pool: str = ""
+    etcd_version: str = ""
 
     @property
     def clock_ahead_s(self) -> float:

@@ -27,7 +27,7 @@ def cluster(*, scheduled: bool, unresolved: bool = False, last: OperationStatus 
 
 
 def test_nodes_shows_the_kernel_the_uptime_and_a_required_reboot() -> None:
-    assert hosts(cluster(scheduled=False), boots=True).split()[-3:] == ["6.1.0-9-amd64", "5m", "required"]
+    assert hosts(cluster(scheduled=False), wide=True).split()[-3:] == ["6.1.0-9-amd64", "5m", "required"]
 
 
 @pytest.mark.parametrize(
