@@ -215,6 +215,15 @@ class ObjectsInstalled(NamedTuple):
     objects: Sequence[Object]
 
 
+class ObjectRestored(NamedTuple):
+    """The coordinator has put back a deleted object. `namespace` is "" for a cluster-scoped one."""
+
+    api_version: str
+    kind: str
+    name: str
+    namespace: str
+
+
 class RestoreConfirmed(NamedTuple):
     """An operator has confirmed the state from a backup. A host that was revoked since may know its secrets."""
 
@@ -227,6 +236,7 @@ Event = (
     | HostRevoked
     | HostRemoved
     | ObjectsInstalled
+    | ObjectRestored
     | RestoreConfirmed
 )
 

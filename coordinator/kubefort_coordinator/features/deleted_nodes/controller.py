@@ -9,6 +9,7 @@ from typing import NamedTuple
 from kubefort.errors import KubefortError
 from kubefort.kubeadm.documents import merged
 from kubefort.model.document import Object
+from kubefort.model.hosts import reasons
 from kubefort.system import log
 from kubefort.system.retry import within
 
@@ -203,7 +204,7 @@ class DeletedNodeController(Controller):
             self._request_kubelet_restart(host)
             message += ", and restarted its kubelet to register its CSI drivers"
         message += f"; to remove a host, run `kfctl node remove {host.name}`"
-        coordinator.events.record(host.name, "NodeRestored", message, warning=True)
+        coordinator.events.record(host.name, reasons.NODE_RESTORED, message, warning=True)
 
     def _with_host_settings(self, node: Object, host: HostRecord, *, registering: bool) -> Object:
         """Return a Node with the labels and taints that Kubefort gives the host. See `node_patch` for `registering`."""

@@ -11,6 +11,7 @@ from kubefort.model.settings.named_addons import RETRY, NamedAddon
 from kubefort.model.text import abridged, format_names
 from msgspec.structs import replace
 
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.clients.kubernetes.client import KubernetesClient, NotServed, Unexplained
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Done, Outcome, Phase, Wait
@@ -154,7 +155,13 @@ class RepairAddon(_AddonPhase):
         coordinator.memory(LastCheck).by_addon.pop(addon.name, None)
         names = format_names([str(ref) for ref in missing])
         coordinator.events.record("", "AddonRepaired", f"recreated objects of add-on {self.addon}: {names}")
+        _announce_restored(coordinator, missing)
         return DONE
+
+
+def _announce_restored(coordinator: Coordinator, refs: Iterable[ObjectRef]) -> None:
+    for ref in refs:
+        feature.notice(coordinator, hooks.ObjectRestored(ref.api_version, ref.kind, ref.name, ref.namespace))
 
 
 async def _recreate(coordinator: Coordinator, addon: Addon, missing: Collection[ObjectRef]) -> None:
@@ -321,4 +328,5 @@ class PutBackObjects(Phase):
         if refs:
             names = format_names([str(ref) for ref in refs])
             coordinator.events.record("", "AddonRepaired", f"put back {names}")
+            _announce_restored(coordinator, refs)
         return DONE

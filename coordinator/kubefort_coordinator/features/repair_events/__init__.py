@@ -1,0 +1,1 @@
+"""Show repairs as Kubernetes Events."""
