@@ -895,6 +895,30 @@ ETCD_OUTDATED = declare(
         "with a new bundle of another patch release", "kfctl", "upgrade", "apply", "--component", "etcd", "VERSION"
     ),
 )
+PATCH_AVAILABLE = declare("PatchAvailable", "warning", "a patch release of Kubernetes is available")
+PATCH_BLOCKED = declare("PatchBlocked", "warning", "the schedule cannot install a patch release")
+PATCH_SCHEDULE_SUSPENDED = declare("PatchScheduleSuspended", "warning", "the patch schedule is suspended")
+PATCH_CHECK_FAILED = declare(
+    "PatchCheckFailed",
+    "warning",
+    "cannot look up the newest patch release",
+    by_hand("check the network, `proxy` and `patches.binariesUrl`; the leader asks again within an hour"),
+    by_hand("to stop asking, set `patches.check: false`", "kfctl", "config", "edit"),
+)
+NOTIFICATION_FAILING = declare(
+    "NotificationFailing",
+    "warning",
+    "a destination does not accept notifications",
+    by_hand("repair the destination; the leader tries again within five minutes"),
+    by_hand("if its URL is wrong, correct the file, and apply cluster.yaml again", "kfctl", "apply", "-f", "FILE"),
+)
+HEARTBEAT_FAILING = declare(
+    "HeartbeatFailing",
+    "warning",
+    "cannot send the heartbeat",
+    by_hand("check the network and `proxy`; the leader tries again within a minute"),
+    by_hand("if the URL is wrong, correct the file, and apply cluster.yaml again", "kfctl", "apply", "-f", "FILE"),
+)
 OUTDATED_RUNTIMES = (CONTAINERD_OUTDATED.id, RUNC_OUTDATED.id)
 OUTDATED = (KUBERNETES_OUTDATED.id, ETCD_OUTDATED.id, *OUTDATED_RUNTIMES)
 

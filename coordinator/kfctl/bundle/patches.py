@@ -1,13 +1,13 @@
 """Find the patch release that a minor version, such as v1.36, stands for."""
 
 import queue
-import re
 import threading
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from kubefort.errors import InvalidInput, KubefortError, Unavailable
 from kubefort.kubeadm.upgrades import newest_patch
+from kubefort.model.releases import stable_file
 from kubefort.model.versions import PATCHES, minor_only, parse
 
 from kfctl.cli.source_options import Sources
@@ -15,9 +15,6 @@ lazy from kfctl.bundle.download import opened
 
 TIMEOUT_S = 5.0
 """The time for a whole lookup, including DNS and redirects."""
-
-
-_MAX_RESPONSE_BYTES = 64
 
 
 @dataclass
@@ -69,15 +66,13 @@ class Patches:
             return None
         if self._unreachable_reason:
             raise Unavailable(self._unreachable_reason)
-        url = f"{self.sources.binaries}/release/stable-1.{minor}.txt"
+        url = stable_file.url_of(self.sources.binaries, minor)
         try:
             content = _read(url)
         except Unavailable as error:
             self._unreachable_reason = error.message
             raise
-        if not re.fullmatch(rb"v1\.%d\.(0|[1-9][0-9]{0,3})\s*" % minor, content):
-            raise InvalidInput(f"{url} does not contain a release of v1.{minor}")
-        return content.decode().strip()
+        return stable_file.parse(content, minor, url)
 
 
 def _read(url: str) -> bytes:
@@ -87,9 +82,9 @@ def _read(url: str) -> bytes:
     def read() -> None:
         try:
             with opened(url, timeout=TIMEOUT_S) as response:
-                body = response.read(_MAX_RESPONSE_BYTES)
+                body = response.read(stable_file.MAX_BYTES)
                 # `length` counts the bytes still to come. A cut "v1.36.12" would pass for v1.36.1.
-                is_cut_short = len(body) < _MAX_RESPONSE_BYTES and response.length
+                is_cut_short = len(body) < stable_file.MAX_BYTES and response.length
             if is_cut_short:
                 results.put(Unavailable(f"cannot fetch {url}: the response is incomplete"))
             else:

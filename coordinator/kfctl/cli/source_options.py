@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import click
+from kubefort.model.settings import patches
 
 RELEASES = ("containerd", "runc", "cni-plugins", "crictl", "helm")
 """The projects whose version --release chooses."""
@@ -19,9 +20,9 @@ class Sources(NamedTuple):
         releases: (name, version) for those of RELEASES that the operator wants in another version than the default.
     """
 
-    registry: str = "https://registry.k8s.io"
-    binaries: str = "https://dl.k8s.io"
-    github: str = "https://github.com"
+    registry: str = patches.REGISTRY_URL
+    binaries: str = patches.BINARIES_URL
+    github: str = patches.GITHUB_URL
     helm: str = "https://get.helm.sh"
     mirrors: tuple[tuple[str, str], ...] = ()
     releases: tuple[tuple[str, str], ...] = ()

@@ -109,6 +109,9 @@ def _protected_settings(current: Cluster, default: Cluster, defaults_version: in
             reasons[field.encode_name] = f"{reason}; {_HOW_TO_EMPTY}"
     reasons["etcdSnapshots.recipients"] = f"{KEEPS_KEYS}; {_HOW_TO_EMPTY}"
     reasons["etcdSnapshots.s3"] = f"the backups outside the cluster would end; {_HOW_TO_REMOVE}"
+    reasons["patches.check"] = "`kfctl init` may have chosen it; to change it, name it"
+    for site in ("binariesUrl", "registry", "githubUrl"):
+        reasons[f"patches.{site}"] = "`kfctl init` may have chosen it; to change it, name it"
     if current.etcd_snapshots.retention > default.etcd_snapshots.retention:
         reasons["etcdSnapshots.retention"] = "the default would delete snapshots"
     if current.container_runtime.source == "bundle":

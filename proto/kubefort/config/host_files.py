@@ -9,7 +9,7 @@ from pathlib import Path, PurePosixPath
 from msgspec.structs import replace
 lazy from cryptography import x509
 
-from kubefort.config import bgp
+from kubefort.config import bgp, unattended
 from kubefort.config.components import authentication_config_errors
 from kubefort.config.problem import ConfigProblem
 from kubefort.config.s3 import require_valid_keys
@@ -309,6 +309,7 @@ def read(cluster: Cluster, directory: Path, current: Cluster | None = None) -> d
             require_certificates(directory / registry.ca_file, contents[registry.ca_file])
     _require_passwords(cluster, directory, contents)
     require_valid_keys(cluster, directory, contents)
+    unattended.require_urls(cluster.notifications, directory, contents)
     _require_valid_authentication_config(cluster, current or cluster, directory, contents)
     return contents
 

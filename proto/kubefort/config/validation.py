@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from kubefort.config import addons, bgp, cis, host_files, kernel, node_settings, power
+from kubefort.config import addons, bgp, cis, host_files, kernel, node_settings, power, unattended
 from kubefort.config.components import FALSE, component_problems
 from kubefort.config.flag_check import value_problems
 from kubefort.config.problem import ConfigProblem, Severity, has_errors
@@ -32,7 +32,6 @@ from kubefort.model.network.service_addresses import (
     parse_range,
     usable_addresses,
 )
-from kubefort.model.settings import windows
 from kubefort.model.settings.cluster import (
     CONTROL_PLANE,
     Cluster,
@@ -131,6 +130,8 @@ def validate(cluster: Cluster, hosts: Iterable[HostEntry] = (), *, new: bool = F
     problems += _service_pool_problems(cluster, hosts)
     problems += _snapshot_problems(cluster.etcd_snapshots)
     problems += _reboot_schedule_problems(cluster.reboot_schedule)
+    problems += unattended.patch_errors(cluster.patches)
+    problems += unattended.notification_errors(cluster.notifications)
     problems += power.fencing_errors(cluster.fencing)
     problems += _external_ca_and_etcd_problems(cluster)
     problems += _subnet_problems(cluster, hosts, new=new)
@@ -290,11 +291,7 @@ def _bech32_polymod(values: Iterable[int]) -> int:
 
 
 def _reboot_schedule_problems(schedule: RebootSchedule) -> Iterator[ConfigProblem]:
-    for index, text in enumerate(schedule.windows):
-        try:
-            windows.parse(text)
-        except InvalidInput as error:
-            yield ConfigProblem(f"rebootSchedule.windows[{index}]", f"{error.message}; {error.hint}")
+    yield from unattended.window_errors("rebootSchedule.windows", schedule.windows)
     if not _is_host_count(str(schedule.max_unavailable)):
         yield ConfigProblem(
             "rebootSchedule.maxUnavailable", "must be a positive number or a percentage, such as 2 or 25%"

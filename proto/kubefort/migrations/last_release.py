@@ -14,7 +14,9 @@ FORMAT = 2
 
 _SPEC = "wire/node-spec."
 _SETTINGS = f"{_SPEC}cluster."
-UNKNOWN = frozenset(
+_ONLY_ON_COORDINATOR = frozenset({f"{_SETTINGS}patches", f"{_SETTINGS}notifications"})
+"""No host gets these settings, so they work with any agent."""
+UNKNOWN = _ONLY_ON_COORDINATOR | frozenset(
     {
         f"{_SPEC}defaultsVersion",
         f"{_SETTINGS}denyExternalIPs",
@@ -60,7 +62,9 @@ def for_its_agent(spec: Data) -> None:
 
 def unknown_settings(settings: Data) -> list[str]:
     """Return the paths, such as `nodePools[].sysctls`, of what these cluster settings use and that release lacks."""
-    paths = [path.removeprefix(_SETTINGS) for path in sorted(UNKNOWN) if path.startswith(_SETTINGS)]
+    paths = [
+        path.removeprefix(_SETTINGS) for path in sorted(UNKNOWN - _ONLY_ON_COORDINATOR) if path.startswith(_SETTINGS)
+    ]
     return [path for path in paths if _is_used(settings, path)]
 
 

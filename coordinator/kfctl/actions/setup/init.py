@@ -28,6 +28,7 @@ from kubefort.model.reports.overview import Overview
 from kubefort.model.settings import named_addons
 from kubefort.model.settings.cluster import ACROSS_SUBNETS_HINT, CONTROL_PLANE, WORKER, Cluster, HostEntry, Role
 from kubefort.model.settings.host_files import with_sources, with_stored_bmcs
+from kubefort.model.settings.patches import PatchSettings
 from kubefort.pki import identity
 from kubefort.system import file_status, paths
 from kubefort.system.process import run
@@ -165,6 +166,9 @@ class _InitRun:
             if cluster.proxy is None and self.options.cluster_file is None:
                 # The first run may have taken the proxy from the environment of another shell.
                 cluster = replace(cluster, proxy=overview.cluster.proxy)
+            if self.options.downloaded_from is None and cluster.patches == PatchSettings():
+                # The first run has downloaded the bundle, and noted from which sites.
+                cluster = replace(cluster, patches=overview.cluster.patches)
             changed_fields = differences(overview.cluster, cluster)
             if changed_fields or self.file.hosts:
                 changes = ", ".join(changed_fields) or "hosts"
@@ -507,7 +511,7 @@ def with_bundle(options: InitOptions, sources: Sources, output: Output) -> InitO
         for warning in asyncio.run(check_host(spec)):
             report.note("warning: " + findings.describe(warning, host, "\n    "))
     directory = bundles.download(cluster, sources, report)
-    return dataclasses.replace(options, bundles=(directory,))
+    return dataclasses.replace(options, bundles=(directory,), downloaded_from=sources)
 
 
 def _resolve_download(

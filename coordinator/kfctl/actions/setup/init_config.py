@@ -12,7 +12,10 @@ from kubefort.model.network.policies import PolicyMode
 from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.releases import outdated
 from kubefort.model.settings.cluster import Cluster, LoadBalancer, Proxy, VirtualIP
+from kubefort.model.settings.patches import PatchSettings
 from kubefort.model.versions import DEFAULT, parse
+
+from kfctl.cli.source_options import Sources
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,8 @@ class InitOptions:
     network_policies: PolicyMode | None = None
     proxy: Proxy | None = None
     """The proxy from the environment. It is no flag, so it does not make a second run discard the first one's flags."""
+    downloaded_from: Sources | None = None
+    """The sites from which this run has downloaded Kubernetes, if it has."""
 
     @property
     def configures_cluster(self) -> bool:
@@ -116,6 +121,21 @@ def _bundle_hint(version: str) -> str:
     return f"pass --bundle DIR; to create a bundle, run `kfctl bundle create {version}`"
 
 
+def _with_download_sites(settings: PatchSettings, sources: Sources | None) -> PatchSettings:
+    """Look for patches at the sites that Kubernetes was downloaded from, unless cluster.yaml says otherwise."""
+    if sources is None:
+        return settings
+    from_download = {
+        "check": True,
+        "binaries_url": sources.binaries,
+        "registry": sources.registry,
+        "github_url": sources.github,
+    }
+    default = PatchSettings()
+    unset = {name: value for name, value in from_download.items() if getattr(settings, name) == getattr(default, name)}
+    return msgspec.structs.replace(settings, **unset)
+
+
 def _with_flags(cluster: Cluster, options: InitOptions, version: str) -> Cluster:
     """Return `cluster` with `version`, and with the value of each flag that was given."""
     vip = cluster.vip
@@ -141,6 +161,7 @@ def _with_flags(cluster: Cluster, options: InitOptions, version: str) -> Cluster
         node_cidr_mask_size=mask_sizes,
         network_policies=options.network_policies or cluster.network_policies,
         proxy=cluster.proxy or options.proxy,
+        patches=_with_download_sites(cluster.patches, options.downloaded_from),
         addons=cluster.with_basic_addons if options.basic_addons else cluster.addons,
     )
 

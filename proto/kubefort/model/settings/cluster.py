@@ -16,6 +16,8 @@ from kubefort.model.network.service_addresses import ServiceLoadBalancer
 from kubefort.model.network.vip import ADVERTISEMENT_INTERVAL_MS, MOVE_AFTER_S, RESET_AFTER_S
 from kubefort.model.settings import named_addons
 from kubefort.model.settings.addons import Addon
+from kubefort.model.settings.notifications import NotificationSettings
+from kubefort.model.settings.patches import PatchSettings
 from kubefort.model.settings.power import Bmc, Fencing
 from kubefort.model.settings.rollout_defaults import (
     GATE_TIMEOUT_S,
@@ -388,7 +390,8 @@ class Cluster(Document, frozen=True):
 
     kubernetes_version: Annotated[str, Setting("operation", public=True)]
     """Kubernetes version, such as `v1.36.7`, or `v1.36` for its newest patch. If empty, that of the newest bundle.
-    `kfctl apply` [upgrades](../tasks/automation.md#upgrade-kubernetes) to a newer one."""
+    `kfctl apply` [upgrades](../tasks/automation.md#upgrade-kubernetes) to a newer one. With `patches.windows`, a full
+    version is a minimum."""
     name: Annotated[str, Setting(public=True)] = "kubernetes"
     """Cluster name in kubeconfigs."""
     domain: Annotated[str, Setting(public=True)] = "cluster.local"
@@ -573,6 +576,18 @@ class Cluster(Document, frozen=True):
     `ignored`, you accept that policies have no effect. With `unmanaged`, you provide an enforcer, and `kfctl status`
     reports policies that have none. That is the default with another pod network, or with the add-on
     `kube-network-policies`."""
+    patches: Annotated[PatchSettings, Setting("at-once", on_hosts=False, public=True, adopt=True)] = PatchSettings()
+    """[Patch releases](../tasks/patches.md) of Kubernetes.
+
+    Example: {windows: ["Sun 02:00-05:00"]}
+    """
+    notifications: Annotated[NotificationSettings, Setting("at-once", on_hosts=False, adopt=True)] = (
+        NotificationSettings()
+    )
+    """[Notifications](../tasks/notifications.md) and a heartbeat.
+
+    Example: {destinations: [{name: on-call, urlFile: on-call-url}]}
+    """
 
     @property
     def external_cas(self) -> tuple[CAName, ...]:

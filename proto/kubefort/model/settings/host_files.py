@@ -98,7 +98,16 @@ def with_sources[C: Cluster](cluster: C, change: Callable[[str], str]) -> C:
     if proxy is not None:
         proxy = replace(proxy, password_file=changed(proxy.password_file))
     cluster = _with_s3_credentials(cluster, changed)
+    cluster = _with_notification_urls(cluster, changed)
     return replace(cluster, bgp=bgp, files=files, registries=registries, proxy=proxy, node_pools=pools)
+
+
+def _with_notification_urls[C: Cluster](cluster: C, change: Callable[[str], str]) -> C:
+    old = cluster.notifications
+    destinations = tuple(replace(entry, url_file=change(entry.url_file)) for entry in old.destinations)
+    new = replace(old, destinations=destinations, heartbeat_url_file=change(old.heartbeat_url_file))
+    # A document is left out of its parent's JSON only while it is the default object itself.
+    return cluster if new == old else replace(cluster, notifications=new)
 
 
 def _with_s3_credentials[C: Cluster](cluster: C, change: Callable[[str], str]) -> C:

@@ -10,8 +10,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from kfctl.actions.settings import apply
 from kfctl.actions.setup import init as init_action
+from kfctl.actions.setup import init_config
 from kfctl.actions.setup.init import require_one_subnet
 from kfctl.actions.setup.init_config import InitOptions, requested_cluster, version_to_download
+from kfctl.cli.source_options import Sources
 from kfctl.local import this_host
 from kubefort.config.loader import ClusterFile
 from kubefort.errors import Refused
@@ -22,6 +24,7 @@ from kubefort.model.releases import outdated
 from kubefort.model.reports.overview import Overview
 from kubefort.model.settings import host_files
 from kubefort.model.settings.cluster import Cluster, HostEntry, Proxy, VirtualIP
+from kubefort.model.settings.patches import PatchSettings
 from kubefort.model.versions import DEFAULT, pinned
 from kubefort.system import files, paths
 from msgspec.structs import replace
@@ -309,6 +312,17 @@ def test_dry_run_without_coordinator_lists_steps(cluster, cp1, init):
     assert result["status"] == "dry-run"
     assert "cluster kubernetes with Kubernetes v1.36.2" in str(result["steps"])
     assert (cp1.services, requests) == ([], [])
+
+
+@pytest.mark.parametrize(
+    ("has_downloaded", "in_file", "expected"), [(True, None, True), (True, False, False), (False, None, None)]
+)
+def test_only_a_cluster_that_was_downloaded_asks_for_patches(options, has_downloaded, in_file, expected):
+    sources = Sources(binaries="https://mirror.example.org") if has_downloaded else None
+    file = ClusterFile(api_version="kubefort.dev/v1", kind="Cluster", patches=PatchSettings(check=in_file))
+    cluster, _ = init_config.requested_cluster(dataclasses.replace(options, downloaded_from=sources), file, ["v1.36.2"])
+    assert cluster.patches.check is expected
+    assert cluster.patches.binaries_url == (sources or Sources()).binaries
 
 
 def test_dry_run_without_a_bundle_only_names_the_download(cluster, cp1):
