@@ -389,3 +389,31 @@ groups:
         annotations:
           summary: "The backup is missing or out of date."
           runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortbackupoutdated
+
+      - alert: KubefortReleaseOutdated
+        expr: group by (job, reason) (last_over_time(kubefort_problem{reason=~"(Kubernetes|Etcd|Containerd|Runc)Outdated"}[5m]))
+        for: 1d
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "A release is out of support, or has a serious fault: {{ $labels.reason }}."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortreleaseoutdated
+
+      # The default delay of three days and a weekly window take up to ten days.
+      - alert: KubefortPatchNotInstalled
+        expr: group by (job) (last_over_time(kubefort_problem{reason="PatchAvailable"}[5m]))
+        for: 14d
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "A patch release of Kubernetes has been available for two weeks."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortpatchnotinstalled
+
+      - alert: KubefortRebootRequired
+        expr: group by (job) (last_over_time(kubefort_host_reboot_required[5m]))
+        for: 8d
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Hosts have required a reboot for over a week."
+          runbook_url: file:///usr/share/kubefort/monitoring/alerts.md#kubefortrebootrequired

@@ -93,3 +93,18 @@ tests:
     promql_expr_test:
       - {expr: *firing , eval_time: 23h, exp_samples: []}
       - {expr: *firing , eval_time: 1448m, exp_samples: [{labels: '{alertname="KubefortBackupOutdated"}', value: 1}]}
+
+  - name: A release is outdated, a patch is not installed, and a host is not rebooted
+    interval: 4m
+    input_series:
+      - {series: 'up{job="kubefort",instance="a"}', values: 1x5100}
+      - {series: 'kubefort_coordinator_leader{job="kubefort",instance="a"}', values: 1x5100}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="RuncOutdated",severity="warning"}', values: 1x400 stale}
+      - {series: 'kubefort_problem{job="kubefort",instance="a",reason="PatchAvailable",severity="warning"}', values: 1x5100}
+      - {series: 'kubefort_host_reboot_required{job="kubefort",instance="a",host="w1"}', values: 1x3000 stale}
+    promql_expr_test:
+      - {expr: *firing , eval_time: 23h, exp_samples: []}
+      - {expr: *firing , eval_time: 25h, exp_samples: [{labels: '{alertname="KubefortReleaseOutdated"}', value: 1}]}
+      - {expr: *firing , eval_time: 7d, exp_samples: []}
+      - {expr: *firing , eval_time: 193h, exp_samples: [{labels: '{alertname="KubefortRebootRequired"}', value: 1}]}
+      - {expr: *firing , eval_time: 337h, exp_samples: [{labels: '{alertname="KubefortPatchNotInstalled"}', value: 1}]}

@@ -9,6 +9,7 @@ from kubefort.system import log
 from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.engine.controller import Controller
 from kubefort_coordinator.core.feature import Due, installed_features
+from kubefort_coordinator.core.util import off_loop
 
 LOG = log.get("schedule")
 
@@ -52,7 +53,7 @@ class Scheduler(Controller):
         # The data may have come into doubt while `due` ran.
         if arguments is None or self._is_data_in_doubt():
             return
-        state = self._runner.begin(kind_name, arguments, requested_by="scheduler")
+        state = await off_loop.run(lambda: self._runner.begin(kind_name, arguments, requested_by="scheduler"))
         details = {"kind": kind_name, "operation": state.id, "title": state.title}
         entry = AuditEntry(coordinator.clock(), "scheduler", "StartOperation", "succeeded", "", details)
         coordinator.audit.record(entry)

@@ -49,6 +49,7 @@ RPCS_TIMED = _add("coordinator_unary_rpcs_finished_total", "method", "Finished c
 RPC_SECONDS = _add("coordinator_unary_rpc_seconds_total", "method", "Time that those calls took.")
 
 CLUSTER = _add("cluster_info", "name kubernetes_version", "Always 1.")
+PATCH = _add("patch_available", "kubernetes_version", "1 while this newer patch release is known, otherwise absent.")
 PROBLEM = _add(
     "problem",
     "reason severity",

@@ -221,6 +221,9 @@ def _last_progress(state: OperationState) -> float:
 
 
 def _problem_samples(overview: Overview, problems: Iterable[Finding]) -> Iterator[MetricSample]:
+    for finding in overview.findings or ():
+        if finding.reason == findings.PATCH_AVAILABLE.id:
+            yield catalog.PATCH.sample(1, finding.subject)
     distinct_problems = dict.fromkeys((finding.reason, finding.severity) for finding in problems)
     for reason, severity in distinct_problems:
         yield catalog.PROBLEM.sample(1, reason, severity)

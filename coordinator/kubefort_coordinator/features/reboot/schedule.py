@@ -13,10 +13,9 @@ from kubefort.model.settings.cluster import CONTROL_PLANE, RebootSchedule
 
 from kubefort_coordinator.core import clocks
 from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.state.records.documents import HealthBaseline, HostRecord
+from kubefort_coordinator.core.state.records.documents import HostRecord
 from kubefort_coordinator.features.reboot.records import state_of
-from kubefort_coordinator.lifecycle.hosts import host_health
-from kubefort_coordinator.lifecycle.rollout import health_gates, node_zones
+from kubefort_coordinator.lifecycle.rollout import node_zones, unattended
 from kubefort_coordinator.lifecycle.rollout.order import rollout_order
 from kubefort_coordinator.lifecycle.rollout.rules.zones import Zones
 
@@ -50,7 +49,7 @@ async def due(coordinator: Coordinator) -> RebootArguments | None:
             waiting.append(host.name)
     if not waiting or clocks.compare(coordinator).differ:
         return None
-    if not await _is_healthy(coordinator, members):
+    if not await unattended.is_healthy(coordinator):
         return None
     await node_zones.refresh(coordinator)
     handled = [host.name for host in members if state_of(host).ended >= window_start.timestamp()]
@@ -91,18 +90,3 @@ def _needs_reboot(coordinator: Coordinator, host: HostRecord) -> bool:
     """Return whether the host asks for a reboot, for a reason that it did not have right after its last one."""
     status = coordinator.sessions.session(host.name).status
     return status is not None and bool(status.reboot_required) and not state_of(host).is_unresolved(status)
-
-
-async def _is_healthy(coordinator: Coordinator, members: list[HostRecord]) -> bool:
-    """Return whether every host is healthy and unpaused, and the gates that the schedule does not ignore pass."""
-    for host in members:
-        if coordinator.hosts.is_paused(host.name) or host_health.health_blocker(coordinator, host.name):
-            return False
-
-    ignored_gates = coordinator.records.require_cluster().cluster.reboot_schedule.ignore_gates
-    blockers = []
-    for name, check in health_gates.CONDITIONS.items():
-        if name not in ignored_gates:
-            # An empty baseline tolerates no existing problem.
-            blockers.append(await check(coordinator, HealthBaseline()))
-    return not any(blockers)

@@ -29,6 +29,7 @@ def target(wanted: str, coordinator: Coordinator, awaited_bundles: Collection[st
 
     A minor version stands for the patch that the cluster runs or is upgrading to, or else for that of the newest
     bundle, including the `awaited_bundles` that kfctl has yet to add. Raises Refused for a downgrade.
+    With a schedule for patches, a full version is a minimum within its minor version.
     """
     if not wanted:
         return None
@@ -47,6 +48,8 @@ def target(wanted: str, coordinator: Coordinator, awaited_bundles: Collection[st
     if upgrading_to and any(has_switched(coordinator, member.name) for member in members):
         reached = upgrading_to
     if sort_key(parse(pinned(version))) < sort_key(parse(reached)):
+        if record.cluster.patches.windows and parse(pinned(version)).minor == parse(reached).minor:
+            return None
         wants_version_before_upgrade = record.upgrade is not None and newest_patch(wanted, [record.upgrade.old])
         if wants_version_before_upgrade:
             hint = "run `kfctl upgrade rollback`, then apply the file again"

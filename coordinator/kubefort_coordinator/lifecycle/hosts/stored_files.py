@@ -1,4 +1,4 @@
-"""The files that the coordinator stores for `files`, `registries`, `proxy`, `addons`, S3 and the BMCs of cluster.yaml.
+"""The files that the coordinator stores for cluster.yaml, such as those of `files`, `addons` and `registries`.
 
 See kubefort.model.settings.host_files.
 """
@@ -16,6 +16,7 @@ from kubefort.model.settings.power import Bmc
 
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.engine.phase import DONE, Outcome, Phase
+from kubefort_coordinator.core.pki.keystore import Pki
 from kubefort_coordinator.core.state.records.access import FEATURE, Records
 
 
@@ -79,9 +80,14 @@ def in_use(records: Records) -> set[str]:
 
 def proxy_variables(coordinator: Coordinator, cluster: Cluster) -> dict[str, str]:
     """Return the environment for a request from the coordinator to a server outside the cluster."""
+    return proxy_variables_of(cluster, coordinator.pki, (host.address for host in coordinator.hosts.control_planes()))
+
+
+def proxy_variables_of(cluster: Cluster, pki: Pki, control_plane_addresses: Iterable[str]) -> dict[str, str]:
+    """Like `proxy_variables`, for a coordinator that does not lead."""
     proxy = cluster.proxy
     if proxy is None:
         return {}
-    password = coordinator.pki.stored_file(proxy.password_file) if proxy.username else b""
-    no_proxy = http_proxy.exceptions(cluster, (host.address for host in coordinator.hosts.control_planes()))
+    password = pki.stored_file(proxy.password_file) if proxy.username else b""
+    no_proxy = http_proxy.exceptions(cluster, control_plane_addresses)
     return http_proxy.variables(proxy, password, no_proxy)

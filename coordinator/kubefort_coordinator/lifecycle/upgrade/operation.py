@@ -45,6 +45,7 @@ from kubefort_coordinator.lifecycle.objects import phases as objects
 from kubefort_coordinator.lifecycle.objects import writes
 from kubefort_coordinator.lifecycle.objects.kube_proxy import UpdateKubeProxy
 from kubefort_coordinator.lifecycle.objects.phases import ApplyCoreComponents, ApplyObjects
+from kubefort_coordinator.lifecycle.rollout import unattended
 from kubefort_coordinator.lifecycle.rollout.shift_traffic import downtime_warning
 from kubefort_coordinator.lifecycle.upgrade import helm_owners, rollback
 from kubefort_coordinator.lifecycle.upgrade.cluster_phases import (
@@ -193,6 +194,13 @@ def planned_etcd(arguments: UpgradeArguments, coordinator: Coordinator) -> str:
 def resolve(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeArguments:
     resolved = rollout.resolve(arguments, coordinator)
     return msgspec.structs.replace(resolved, planned_etcd=planned_etcd(arguments, coordinator))
+
+
+def replan(arguments: UpgradeArguments, coordinator: Coordinator) -> UpgradeArguments:
+    """Follow joins and removals. A scheduled upgrade also follows a corrected cluster.yaml."""
+    if arguments.drain.scheduled:
+        arguments = unattended.with_consent(arguments, coordinator.records.require_cluster().cluster)
+    return rollout.replan(arguments, coordinator)
 
 
 def check_rollout(arguments: UpgradeArguments, coordinator: Coordinator) -> None:
@@ -542,7 +550,7 @@ OPERATION_TYPE: OperationType[UpgradeArguments] = rollout.operation_type(
         lifecycle=Lifecycle(on_begin=begin, on_withdraw=withdraw, on_end=ended),
         # The artifacts are tried again, because the operator may have replaced the bundle.
         resumption=Resumption(repeated_phases=(TryArtifacts.name,)),
-        replanning=Replanning(replan=rollout.replan, follows_joins=True),
+        replanning=Replanning(replan=replan, follows_joins=True),
         precedence=Precedence(preempts=preempts),
     )
 )
