@@ -53,6 +53,8 @@ from kubefort_coordinator.core.feature import operation_types, planners
 from kubefort_coordinator.core.state.records import documents
 from kubefort_coordinator.core.state.records.host_part import HOST_PARTS
 from kubefort_coordinator.core.state.records.specs import SharedSpec, StoredSpec
+from kubefort_coordinator.features.notifications.records import NotificationHistory, Outbox
+from kubefort_coordinator.features.patches.records import PatchRecord
 from kubefort_coordinator.features.power.bmc.call import BmcRequest
 from kubefort_coordinator.features.power.outage import BootRecord
 from kubefort_coordinator.lifecycle.addons.records import AddonRecord
@@ -116,6 +118,9 @@ DOCUMENTS: dict[str, Any] = {
     "store/addon": AddonRecord,
     "store/snapshot": SnapshotRecord,
     "store/boot": BootRecord,
+    "store/patches": PatchRecord,
+    "store/notifications": NotificationHistory,
+    "store/outbox": Outbox,
     "store/etcd-head": Head,
     "store/etcd-entry": list[Change],
     "files/agent-config": AgentConfig,

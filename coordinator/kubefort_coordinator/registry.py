@@ -8,8 +8,11 @@ from kubefort_coordinator.core.feature import Feature, install
 from kubefort_coordinator.features.adopt.feature import Adopt
 from kubefort_coordinator.features.deleted_nodes.feature import DeletedNodes
 from kubefort_coordinator.features.host_failure.feature import HostFailure
+from kubefort_coordinator.features.notifications.feature import Notifications
+from kubefort_coordinator.features.patches.feature import Patches
 from kubefort_coordinator.features.power.feature import Power
 from kubefort_coordinator.features.reboot.feature import Reboots
+from kubefort_coordinator.features.repair_events.feature import RepairEvents
 from kubefort_coordinator.features.service_addresses.feature import ServiceAddresses
 from kubefort_coordinator.features.shutdown.feature import Shutdown
 from kubefort_coordinator.lifecycle.addons.feature import Addons
@@ -42,6 +45,7 @@ FEATURES: tuple[Feature, ...] = (
     EtcdRepair(),
     Backups(),
     VirtualIPOperations(),
+    Patches(),
     Reboots(),
     Addons(),
     ServiceAddresses(),
@@ -49,6 +53,7 @@ FEATURES: tuple[Feature, ...] = (
     Health(),
     HostFailure(),
     DeletedNodes(),
+    RepairEvents(),
     Nodes(),
     Replication(),
     Restore(),
@@ -61,6 +66,7 @@ FEATURES: tuple[Feature, ...] = (
     SelfUpgrade(),
     BundleRetention(),
     Shutdown(),
+    Notifications(),
 )
 
 

@@ -91,6 +91,12 @@ class AfterRelocation(NamedTuple):
     cluster: Cluster
 
 
+class AfterSettings(NamedTuple):
+    """A change of settings has run all its own phases. `fields` are the names of the fields of Cluster that it sets."""
+
+    fields: tuple[str, ...]
+
+
 class RotateKeys(NamedTuple):
     """The keys that authenticate advertisements are rotated."""
 
@@ -107,6 +113,7 @@ Point = (
     | BeforeBatch
     | AfterBatch
     | AfterRelocation
+    | AfterSettings
     | RotateKeys
 )
 

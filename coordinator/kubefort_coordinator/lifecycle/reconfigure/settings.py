@@ -18,6 +18,7 @@ from kubefort.model.settings.cluster import SETTINGS, Cluster, NodePool
 from kubefort.model.settings.rollout_defaults import GateName
 from kubefort.model.text import format_names
 
+from kubefort_coordinator.core import feature, hooks
 from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.desired.render import with_fields, with_settings
 from kubefort_coordinator.core.engine import concurrency
@@ -109,13 +110,15 @@ def replan(arguments: ConfigureArguments, coordinator: Coordinator) -> Configure
 
 def phases(arguments: ConfigureArguments, coordinator: Coordinator) -> tuple[Phase, ...]:
     """Return the phases of the operation, in order."""
-    cleanup = [stored_files.PruneFiles()] if "etcd_snapshots" in arguments.fields else []
+    fields = tuple(arguments.fields)
+    cleanup = [stored_files.PruneFiles()] if {"etcd_snapshots", "notifications"}.intersection(fields) else []
     arguments = _with_rollout_fields_only(arguments)
     is_repair = _is_repair(coordinator)
     return (
         *_preparation_phases(arguments, coordinator, is_repair=is_repair),
         *_host_phases(arguments, coordinator),
         *_completion_phases(arguments, is_repair=is_repair),
+        *feature.phases(coordinator, hooks.AfterSettings(fields)),
         *cleanup,
     )
 
