@@ -1,10 +1,10 @@
 """make bench-years: the real kfctl and coordinator keep a simulated cluster for three years, on a virtual clock.
 
-Every month has a patch upgrade and a replaced host, and every fourth a minor upgrade, from 1.29 to 1.38. The schedule
-reboots each host every week, and saves a snapshot every day. Certificates expire unless they are renewed.
+Every month has a replaced host, and every fourth a minor upgrade, from 1.29 to 1.38. The schedules install a patch
+every month, reboot each host every week, and save a snapshot every day. Certificates expire unless they are renewed.
 The years pass twice: with three coordinators, and with one that never restarts. Each field is from the worse run.
     needed_a_person: Commands that failed, and weeks or months that ended with a finding of `kfctl doctor`, a missed
-        reboot or a broken promise of the explorer. A person then follows doctor.
+        patch or reboot, or a broken promise of the explorer. A person then follows doctor.
     growth: The largest of growth_files, growth_records and growth_memory. Each is the coordinator's size at the end,
         divided by its size after a third of the time. The audit log does not count.
     bundles: The most that a coordinator has at the end.
@@ -72,7 +72,7 @@ class Run:
 
 
 class Owner:
-    """The person who starts the upgrades and replacements, and notes in `result` whatever else is needed."""
+    """The person who starts the minor upgrades and replacements, and notes in `result` whatever else is needed."""
 
     def __init__(self, simulation: AgingSimulation, result: Run) -> None:
         self._simulation = simulation
@@ -84,9 +84,14 @@ class Owner:
 
     def live(self, month: int) -> None:
         """Live through a month, counted from 1. Its work is done in the middle, and doctor is asked at the end."""
+        patch = f"v1.{minor(self._version)}.{month}"
+        self._simulation.publish(patch)
         self._wait_until(self._began + (month - 0.5) * MONTH_S)
+        if self._version == patch:
+            self._result.upgrades += 1
+        else:
+            self._note(f"the schedule has not installed {patch}")
         self._replace_host(month)
-        self._upgrade(f"v1.{minor(self._version)}.{month}")
         if month % MONTHS_PER_MINOR == 0:
             self._upgrade(f"v1.{minor(self._version) + 1}.0")
         self._wait_until(self._began + month * MONTH_S)

@@ -17,6 +17,7 @@ from kubefort.model.hosts.status import CertificateState
 from kubefort.model.operations.operation import BootstrapArguments
 from kubefort.model.releases.bundle import read_manifest
 from kubefort.model.settings.cluster import Cluster, EtcdSnapshots, HostEntry, RebootSchedule, VirtualIP
+from kubefort.model.settings.patches import PatchSettings
 from kubefort.pki import identity
 from kubefort.system import paths
 from kubefort.system.paths import FLEET_PORT
@@ -34,6 +35,7 @@ from tests.explore.bundles import bundle
 from tests.explore.dates import dates_follow_time
 from tests.explore.etcd import minor
 from tests.explore.host import Agent, Host
+from tests.explore.outside import Outside
 
 HOUR_S = 3600.0
 DAY_S = 24 * HOUR_S
@@ -43,6 +45,7 @@ QUIET_STEP_S = 6 * HOUR_S
 """While nothing happens, the clock moves this far at a time. Each step runs all controllers, and so takes CPU time."""
 REBOOT_WINDOW = "Sun 00:00-12:00"
 """A step must not skip the window."""
+PATCH_WINDOW = "Wed 00:00-12:00"
 HOSTS = (
     HostEntry("cp1", "control-plane"),
     HostEntry("cp2", "control-plane"),
@@ -153,6 +156,7 @@ class AgingSimulation(explorer.Simulation):
 
     Attributes:
         renewals: How many certificates the hosts have renewed.
+        outside: The download site.
     """
 
     agent_class = RenewingAgent
@@ -167,10 +171,13 @@ class AgingSimulation(explorer.Simulation):
         templates.set_up(directory, first)
         super().__init__(directory, state, etcd_versions={})
         self.renewals = 0
+        self.outside = Outside(self)
         self._host_numbers = itertools.count(2)
 
     def _replacements(self) -> Iterator[contextlib.AbstractContextManager[Any]]:
         yield from super()._replacements()
+        for name, value in self.outside.replacements():
+            yield patch(name, value)
         yield dates_follow_time()
         yield patch("kubefort_coordinator.lifecycle.backups.snapshot_contents.read", self._snapshot_contents)
         yield patch("tests.explore.promises.SNAPSHOT_S", SNAPSHOT_HOURS * HOUR_S + QUIET_STEP_S + HOUR_S)
@@ -213,9 +220,14 @@ class AgingSimulation(explorer.Simulation):
         if host is not self.leader:
             self.processes.pop(host, None)
 
+    def publish(self, version: str) -> None:
+        """Make a version the newest patch on the download site."""
+        self.outside.publish(version, etcd="3.6.13" if minor(version) >= 34 else "3.5.26")
+
     def release(self, version: str, directory: Path) -> Path:
         """Write the bundle of a Kubernetes version into `directory`, and let the simulated hosts run it."""
-        self.etcd_versions[version] = "3.6.13" if minor(version) >= 34 else "3.5.26"
+        self.publish(version)
+        self.etcd_versions[version] = self.outside.releases[version]
         bundle(directory, version, etcd=self.etcd_versions[version])
         for artifact in read_manifest(directory).artifacts:
             self.releases[artifact.sha256] = version
@@ -232,6 +244,7 @@ class AgingSimulation(explorer.Simulation):
             encryption_at_rest=True,
             etcd_snapshots=EtcdSnapshots(interval_hours=SNAPSHOT_HOURS),
             reboot_schedule=RebootSchedule(windows=(REBOOT_WINDOW,)),
+            patches=PatchSettings(windows=(PATCH_WINDOW,)),
         )
         self.begin(BootstrapArguments(cluster, "cp1", HOSTS))
         assert self.kubernetes is not None, self.operations[0].error

@@ -39,6 +39,7 @@ from tests.explore.bundles import bundle
 from tests.explore.etcd import Raft
 from tests.explore.host import Host
 from tests.explore.kubernetes import Api
+from tests.explore.outside import Outside
 from tests.explore.process import HostProcess
 from tests.explore.shell import Shell
 from tests.explore.shortcuts import SHORTCUTS
@@ -347,6 +348,13 @@ class SimulatedCluster:
     def replace(self, name: str, value: object) -> None:
         """Patch a dotted name until the end of the test. Unlike `monkeypatch`, this suits the simulator's own."""
         self._cleanup.enter_context(patch(name, value))
+
+    def connect_outside(self) -> Outside:
+        """Give the coordinators a download site, and destinations for notifications."""
+        outside = Outside(self.simulation)
+        for name, value in outside.replacements():
+            self.replace(name, value)
+        return outside
 
     def use_real(self, name: str) -> None:
         """Undo one of the simulator's replacements."""

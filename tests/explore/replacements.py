@@ -36,7 +36,14 @@ def _read(path: str) -> bytes:
     return b"" if path.startswith(f"{paths.PKI}/") else HERE.get().path(path).read_bytes()
 
 
+async def _no_internet(*_: object, **__: object) -> None:
+    raise Unavailable("a simulated cluster has no internet access without `connect_outside`")
+
+
 OUTSIDE: dict[str, Any] = {
+    "kubefort_coordinator.lifecycle.hosts.outside.get": _no_internet,
+    "kubefort_coordinator.features.patches.download.create": _no_internet,
+    "kubefort_coordinator.features.notifications.sender.delivery_blocker": _no_internet,
     "kubefort.system.log.verbatim": len,
     "asyncio.run_coroutine_threadsafe": run_coroutine_inline,
     "asyncio.create_subprocess_exec": subprocesses.start,

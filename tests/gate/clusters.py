@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from tests.lab import Lab
-from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR
+from tests.lab.artifacts import CURRENT, PREVIOUS_MINOR, PREVIOUS_PATCH
 from tests.support.cluster import checks, releases, restores, run_modes, self_upgrade, services, stack, web
 from tests.support.cluster.operator import Operator
 from tests.support.kubeadm import adoption
@@ -123,4 +123,13 @@ def four_hosts_from_a_file(lab: Lab) -> Iterator[Operator]:
     operator = Operator.with_hosts(lab, "trixie", CURRENT, 3, 1)
     operator.build_from_file()
     checks.deploy_echo(operator)
+    yield operator
+
+
+@contextmanager
+def four_hosts_on_an_earlier_patch(lab: Lab) -> Iterator[Operator]:
+    operator = Operator.with_hosts(lab, "trixie", PREVIOUS_PATCH, 3, 1)
+    operator.build_from_file()
+    checks.deploy_echo(operator)
+    web.deploy(operator)
     yield operator

@@ -148,7 +148,7 @@ def test_the_script_runs_and_the_daemons_are_absent(installation: Path) -> None:
     (packages,) = installation.glob("venv/lib/*/site-packages")
     assert [path.name for path in packages.glob("kubefort*")] == ["kubefort"]
     installed = {path.name for path in packages.iterdir()}
-    assert not installed & {"minio", "prometheus_client", "psutil", "pyghmi", "pyrage", "pyroute2", "sushy"}
+    assert not installed & {"apprise", "minio", "prometheus_client", "psutil", "pyghmi", "pyrage", "pyroute2", "sushy"}
 
 
 def test_every_module_imports(user: Laptop) -> None:

@@ -67,7 +67,7 @@ class Site:
 
 
 @contextlib.contextmanager
-def serving_site() -> Iterator[Site]:
+def serving_site(address: str = "127.0.0.1") -> Iterator[Site]:
     here = Site()
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -94,8 +94,8 @@ def serving_site() -> Iterator[Site]:
         def log_message(self, *_: object) -> None:
             pass
 
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    here.base = f"http://127.0.0.1:{server.server_port}"
+    server = http.server.ThreadingHTTPServer((address, 0), Handler)
+    here.base = f"http://{address}:{server.server_port}"
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
     thread.start()
     try:
