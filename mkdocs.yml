@@ -51,6 +51,7 @@ nav:
       - tasks/roll-back.md
       - tasks/upgrade-component.md
       - tasks/self-upgrade.md
+      - tasks/patches.md
       - tasks/reboots.md
       - tasks/rollouts.md
   - Prepare for failures:
@@ -61,6 +62,7 @@ nav:
       - tasks/fencing.md
   - Monitor and troubleshoot:
       - tasks/dashboard.md
+      - tasks/notifications.md
       - tasks/monitoring.md
       - tasks/troubleshoot.md
       - tasks/support-bundle.md
@@ -118,6 +120,7 @@ nav:
       - concepts/bgp.md
       - concepts/data-retention.md
       - concepts/host-failure.md
+      - concepts/drift.md
       - concepts/damaged-files.md
       - concepts/glossary.md
   - Reference:
