@@ -89,6 +89,9 @@ contents:
   - src: docs/tasks/adopt-kubeadm.md
     dst: /usr/share/kubefort/adopt-kubeadm.md
     file_info: {mode: 0644}
+  - src: docs/tasks/hand-back.md
+    dst: /usr/share/kubefort/hand-back.md
+    file_info: {mode: 0644}
   - dst: /usr/share/kubefort/examples
     type: dir
     file_info: {mode: 0755}

@@ -157,9 +157,9 @@ class Agent:
         self._reconciler.accept(spec, self.name)
 
     def _stop_if_removed(self) -> None:
-        """Handle rejection by the coordinator: if the host has been reset, delete its enrolment and stop."""
+        """Handle rejection by the coordinator: once the host is reset or released, delete its enrolment and stop."""
         spec = self._specs.spec
-        if spec is not None and spec.stage == "absent" and len(self._ledger) == 0:
+        if spec is not None and (spec.stage == "absent" or spec.is_released) and len(self._ledger) == 0:
             _log.info("this host was removed from its fleet; it may join again", host=self.name)
             enrolment_state.clear_enrolment(self._host.root)
             self._stop.set()

@@ -61,6 +61,9 @@ from kubefort_agent.core.resources.stop_barrier import StopBarrier
 from kubefort_agent.core.resources.swap import NoSwap
 from kubefort_agent.core.runmodes import run
 from kubefort_agent.features.bgp import bird
+from kubefort_agent.features.hand_back.keepalived import keepalived
+from kubefort_agent.features.hand_back.release import release
+from kubefort_agent.features.hand_back.saved_routes import NoSavedRoutes
 from kubefort_agent.features.healing.runtime_state import with_runtime_state
 from kubefort_agent.features.reboot.resources import Rebooted, UpdatedPackages
 from kubefort_agent.features.service_addresses.follower import AddressFollower
@@ -115,6 +118,7 @@ DESIRED = Desired(
     follower=AddressFollower,
     before_apply=(move_vip_before_restart, leave_before_bird_restarts),
     undo_steps=(LeaveVipGroup, WithdrawServiceAddresses),
+    release=release,
 )
 
 
@@ -425,6 +429,9 @@ def _node_stage(context: Context) -> Iterator[Resource]:
     yield ProxyMode(proxy_mode(spec.cluster), proxy_address(spec.cluster, "metricsBindAddress"))
     yield from routes(context)
     yield from virtual_ip(context)
+    yield from keepalived(spec)
+    if spec.cluster.pod_network == "routed":
+        yield NoSavedRoutes()
     if spec.is_control_plane:
         yield KubectlConfig(f"https://{spec.cluster.endpoint}")
         yield from stagger(spec)

@@ -20,6 +20,7 @@ lazy from kubefort_agent.core.reconcile.grace import GracePeriods
 lazy from kubefort_agent.core.reconcile.ledger import Ledger
 lazy from kubefort_agent.core.reconcile.spec_file import SpecFile
 lazy from kubefort_agent.core.watchers.termination_log import TerminationLogs
+lazy from kubefort_agent.features.hand_back import saved_routes
 lazy from kubefort_agent.features.health.host_checks import check_components
 lazy from kubefort_agent.features.logs import support
 lazy from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
@@ -54,6 +55,10 @@ COMMANDS = {
     "wait-for-disks": (
         "Wait until the disks that a service needs are mounted.",
         "The service's unit runs this command. The exit code is 75 if a disk is still missing after a minute.",
+    ),
+    "save-routes": (
+        "Write a unit that restores this host's pod routes at boot, without the agent.",
+        "The package runs this command when it is removed. An agent that runs again deletes the unit.",
     ),
     "version": ("Print the agent version.", ""),
 }
@@ -111,7 +116,7 @@ def _run_async_command(options: argparse.Namespace) -> int:
     log.setup(options.log_level)
     if options.command == "support":
         return asyncio.run(_support(options.root, options.since, options.tail))
-    commands = {"run": _run, "plan": _plan, "health": _health, "preflight": _preflight}
+    commands = {"run": _run, "plan": _plan, "health": _health, "preflight": _preflight, "save-routes": _save_routes}
     command = commands[options.command]
     return asyncio.run(command(options.root))
 
@@ -142,6 +147,16 @@ async def _plan(root: Path) -> int:
         return 0
     sys.stdout.write(f"{len(outcome.pending)} differences.\n")
     return EXIT_DIFFERS
+
+
+async def _save_routes(root: Path) -> int:
+    """Save the pod routes of a host that is still a member. One without a ledger has none, or was handed back."""
+    host = Host(root)
+    spec = SpecFile(host.path(paths.SPEC)).spec
+    ledger = Ledger(host.path(paths.LEDGER), desired.DESIRED.undo_steps)
+    if spec is not None and len(ledger) > 0 and await saved_routes.save(host, spec):
+        sys.stdout.write(f"kubefort: {saved_routes.UNIT} restores this host's pod routes at boot.\n")
+    return 0
 
 
 async def _support(root: Path, since: float, tail: int) -> int:

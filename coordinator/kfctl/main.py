@@ -22,6 +22,7 @@ SECTIONS = {
         "init": "Create a cluster on the first control-plane host.",
         "join": "Join this host to a cluster.",
         "adopt": "Take over a cluster that kubeadm created.",
+        "hand-back": "Leave the cluster running without Kubefort, for kubeadm.",
         "token": "Manage join tokens.",
         "kubeconfig": "Generate a kubeconfig for an administrator or a user.",
         "config": "Create, view, edit and validate cluster.yaml files.",

@@ -344,7 +344,7 @@ class Agent:
 
     def vip_status(self) -> dict[str, object]:
         host, spec = self.host, self.host.applied
-        if spec is None or not spec.vips or not spec.reaches("node"):
+        if spec is None or not spec.holds_vips:
             return {}
         holder = self.simulation.vip_holder is host
         key = (spec.vips, spec.vip_keys, spec.vip_send_key, spec.vip_auth, spec.vip_leaving, holder, host.serves_api)
@@ -374,7 +374,8 @@ class Agent:
 
     @property
     def _is_paused(self) -> bool:
-        return self.host.spec is not None and self.host.spec.paused_until > self._loop.now
+        spec = self.host.spec
+        return spec is not None and spec.paused_until > self._loop.now and not spec.is_released
 
     async def _reconcile(self) -> None:
         host = self.host

@@ -24,7 +24,7 @@ def run_modes(spec: NodeSpec) -> dict[str, RunMode]:
         configurable.append(spec.balancer.kind)
 
     units = list(SERVICES)
-    if spec.vips or holds_service_addresses(spec):
+    if (spec.vips and spec.hand_back is None) or holds_service_addresses(spec):
         units.append(VIP)
     if bgp.peers_of(spec.cluster.bgp, spec.node):
         units.append(bgp.COMPONENT)

@@ -53,6 +53,10 @@ SHUTDOWN_REQUEST = RUN / "shutdown-request"
 KUBERNETES = Path("/etc/kubernetes")
 PKI = KUBERNETES / "pki"
 MANIFESTS = KUBERNETES / "manifests"
+KUBEADM_PATCHES = KUBERNETES / "kubefort-patches"
+"""After a hand-back, the host's own settings, for `kubeadm upgrade --patches`."""
+POD_ROUTES_SCRIPT = KUBERNETES / "kubefort-pod-routes.sh"
+"""Sets up the routed pod network at each boot of a host that has no agent any more."""
 KUBELET = Path("/var/lib/kubelet")
 ETCD_DATA = Path("/var/lib/etcd")
 

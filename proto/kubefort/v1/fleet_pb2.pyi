@@ -406,6 +406,7 @@ class RunChecks(_message.Message):
     POOLS_FIELD_NUMBER: _builtins.int
     MODULES_FIELD_NUMBER: _builtins.int
     NETWORK_POLICIES_FIELD_NUMBER: _builtins.int
+    HAND_BACK_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Identifies the answer."""
     upgrade: _builtins.bytes
@@ -420,6 +421,8 @@ class RunChecks(_message.Message):
     """The names of kernel modules, JSON, instead of upgrade."""
     network_policies: _builtins.bytes
     """The setting networkPolicies, JSON, instead of upgrade."""
+    hand_back: _builtins.bytes
+    """HandBackSpec (kubefort.model.hosts.spec), JSON, instead of upgrade."""
     def __init__(
         self,
         *,
@@ -430,10 +433,11 @@ class RunChecks(_message.Message):
         pools: _builtins.bytes = ...,
         modules: _builtins.bytes = ...,
         network_policies: _builtins.bytes = ...,
+        hand_back: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bgp", b"bgp", "id", b"id", "modules", b"modules", "network_policies", b"network_policies", "pools", b"pools", "upgrade", b"upgrade", "vip", b"vip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bgp", b"bgp", "hand_back", b"hand_back", "id", b"id", "modules", b"modules", "network_policies", b"network_policies", "pools", b"pools", "upgrade", b"upgrade", "vip", b"vip"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,7 +21,7 @@ OPERATORS = {"etc/kubefort/cluster.yaml", "etc/kubefort/kfctl-prod.json", "etc/k
 def left_after(root: Path, names: set[str], argument: str) -> set[str]:
     """Create the files, run prerm and postrm with the argument, and return the files that are left."""
     for place in PLACES:
-        (root / place).mkdir(parents=True)
+        (root / place).mkdir(parents=True, exist_ok=True)
     for name in names:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text('[{"key":"cluster"}]')
@@ -59,3 +59,26 @@ def test_purge_after_a_reset_leaves_only_the_operator_s_files(tmp_path: Path) ->
     names = FLEET | RETIRED | ENROLLED | OPERATORS | {"etc/kubefort/kfctl.json", f"{STATE}/incoming/v1.34.3/.a.part"}
     assert left_after(tmp_path, names, "purge") == OPERATORS
     assert not (tmp_path / STATE).exists()
+
+
+def test_purge_after_a_hand_back_keeps_what_the_kubelet_reads_and_the_snapshots(tmp_path: Path) -> None:
+    resolv_conf = "etc/kubefort/resolv.conf"
+    kept = {resolv_conf, "etc/kubefort/proxy.env", f"{STATE}/snapshots.handed-back/a.tar"}
+    config = tmp_path / "used/var/lib/kubelet/config.yaml"
+    config.parent.mkdir(parents=True)
+    config.write_text(f"resolvConf: /{resolv_conf}\n")
+    assert left_after(tmp_path / "used", kept | ENROLLED, "purge") == kept | {"var/lib/kubelet/config.yaml"}
+    assert left_after(tmp_path / "unused", kept | ENROLLED, "purge") == kept - {resolv_conf}
+
+
+@pytest.mark.parametrize("argument", ["remove", "0"])
+def test_removal_from_a_member_saves_its_routes_and_succeeds_even_if_that_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, argument: str
+) -> None:
+    for name in ("systemctl", "kubefort-agent"):
+        (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} $1" >>{tmp_path}/calls\nexit 1\n')
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/usr/sbin")
+    names = ENROLLED | {"run/systemd/system/is-running"}
+    assert left_after(tmp_path / "root", names, argument) == names
+    assert (tmp_path / "calls").read_text().splitlines()[:2] == ["systemctl stop", "kubefort-agent save-routes"]

@@ -66,6 +66,10 @@ class Ledger:
     def drop(self, key: str) -> None:
         self._save({entry.key: entry for entry in self._entries.values() if entry.key != key})
 
+    def clear(self) -> None:
+        """Forget all entries without undoing any."""
+        self._save({})
+
     def _save(self, entries: dict[str, LedgerEntry]) -> None:
         """Write to disk first, so that an entry that could not be written (full disk) does not count as recorded."""
         files.write_twice(self._path, encode(tuple(entries.values())), 0o600)

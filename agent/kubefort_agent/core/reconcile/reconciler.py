@@ -86,6 +86,7 @@ class Desired:
         follower: Returns the context manager that runs around the pass over a spec.
         before_apply: The features' hooks that run before a resource is applied.
         undo_steps: The classes of the undo steps that the features' resources put into the ledger.
+        release: Makes the host independent of the agent, for a hand-back. Safe to interrupt and repeat.
     """
 
     resources: Callable[[NodeSpec, HostFacts], tuple[Resource, ...]]
@@ -94,6 +95,7 @@ class Desired:
     follower: Callable[[Host, SpecFile, Ledger, NodeSpec], contextlib.AbstractAsyncContextManager[UrgentSpecFollower]]
     before_apply: tuple[BeforeApply, ...]
     undo_steps: tuple[type[UndoStep], ...]
+    release: Callable[[Host, NodeSpec], Awaitable[None]]
 
 
 Preflight = Callable[[Host, NodeSpec], Awaitable[tuple[Check, ...]]]
@@ -260,8 +262,14 @@ class Reconciler:
             return Outcome(error=_host_error(describe_error(error)))
 
     async def _run_pass(self, spec: NodeSpec) -> Outcome:
-        """Do what the spec asks for: only observe, reset, run preflight, or apply. A missing disk holds that back."""
+        """Do what the spec asks for: release, observe, reset, run preflight, or apply. A missing disk delays that."""
         disk_problem = await self._data_gate.blocker(spec)
+
+        # A released host is paused too, so that nothing else changes it.
+        if spec.is_released and spec.stage != "absent":
+            if disk_problem is not None:
+                return Outcome(error=disk_problem)
+            return await self._release(spec)
 
         if is_paused(spec):
             if disk_problem is not None:
@@ -480,6 +488,19 @@ class Reconciler:
         removed = await remove_all(self._host, self._ledger, adopted=spec.adopted)
         self.report.event("Reset", f"removed {len(removed)} resources", diff=tuple(f"- {key}" for key in removed))
         return Outcome(removed=removed)
+
+    async def _release(self, spec: NodeSpec) -> Outcome:
+        """Leave everything to the host's owner. The ledger is cleared last, so that an interruption repeats it all."""
+        self._in_sync.clear()
+        if len(self._ledger) == 0:
+            return Outcome()
+        await self._desired.release(self._host, spec)
+        self._specs.forget_reached()
+        self._data_gate.release(self._ledger)
+        resource_count = len(self._ledger)
+        self._ledger.clear()
+        self.report.event("HandedBack", f"left {resource_count} resources to the host's owner")
+        return Outcome()
 
     async def _run_preflight_if_due(self, spec: NodeSpec) -> None:
         """Run preflight for a new generation, and repeat it in every pass until the operator has fixed all errors."""

@@ -87,7 +87,7 @@ class Binary(Resource):
         cached_file = await host.source.artifact(self.artifact)
         target = host.path(self.path)
         if self.artifact.name in TOOLS:
-            is_linked = await asyncio.to_thread(_install_by_hard_link, cached_file, target)
+            is_linked = await asyncio.to_thread(install_by_hard_link, cached_file, target)
             if not is_linked:
                 await asyncio.to_thread(install, cached_file, target)
             host.source.forget(self.artifact)
@@ -101,7 +101,7 @@ class Binary(Resource):
         return remove_binary, RestoreFile(str(ARTIFACTS / self.artifact.sha256))
 
 
-def _install_by_hard_link(source: Path, target: Path) -> bool:
+def install_by_hard_link(source: Path, target: Path) -> bool:
     """Atomically make `target` an executable hard link to `source`, which avoids writing the data again.
 
     Return False if the link cannot be created, as happens across file systems.

@@ -32,7 +32,7 @@ _NO_GATEWAY = b""
 
 
 @dataclass
-class _RouteChanges:
+class RouteChanges:
     """The changes that make the kernel's routes match the cluster's route table.
 
     Attributes:
@@ -122,9 +122,14 @@ class PodRoutes(Resource):
                 reach = Reach.find(host.routes, self._packed_addresses, new_gateways)
                 new_hosts_are_neighbors = reach.direct.keys() == new_gateways
                 if new_hosts_are_neighbors:
-                    await _apply_changes(host, _RouteChanges(direct=routes, invalid=invalid))
+                    await _apply_changes(host, RouteChanges(direct=routes, invalid=invalid))
                     return
             await self._apply(host, probe_only_new=True)
+
+    async def all_routes(self, host: Host) -> RouteChanges:
+        """Return every route that the host needs, and its tunnel, whether or not the kernel has them."""
+        async with host.routes.lock:
+            return await self._plan(host, host.routes.read(), tunnel.index(), probe_only_new=False)
 
     async def undo(self, host: Host) -> tuple[Undo, ...]:
         return tuple(RemoveRoute(subnet) for subnet in self.subnets)
@@ -168,16 +173,28 @@ class PodRoutes(Resource):
                 invalid.append(f"route {cidr} is outside the pod subnets {', '.join(self.subnets)}")
         return packed, invalid
 
-    async def _compare(self, host: Host, *, probe_only_new: bool = False) -> _RouteChanges:
-        """Return the changes that the kernel needs, and update `are_all_direct` and `mtu_to_hosts` in `host.routes`.
+    async def _compare(self, host: Host, *, probe_only_new: bool = False) -> RouteChanges:
+        """Return the changes that the kernel needs. For `probe_only_new`, see `_plan`."""
+        kernel_routes = host.routes.read()
+        tunnel_index = tunnel.index()
+        changes = await self._plan(host, kernel_routes, tunnel_index, probe_only_new=probe_only_new)
+        self._subtract_kernel_routes(changes, kernel_routes, tunnel_index)
+        if tunnel_index and not changes.has_table:
+            # Leave the existing tunnel alone: one that is set up for the spec's few peers would drop all other hosts.
+            changes.tunnel = None
+            changes.tunneled = {}
+        return changes
+
+    async def _plan(
+        self, host: Host, kernel_routes: Iterable[KernelRoute], tunnel_index: int, *, probe_only_new: bool
+    ) -> RouteChanges:
+        """Return all wanted routes, and update `are_all_direct` and `mtu_to_hosts` in `host.routes`.
 
         With `probe_only_new`, the neighbors that have been probed before are not probed again.
         """
         wanted, invalid = self._pack_routes(self._wanted_routes(host))
-        kernel_routes = host.routes.read()
         gateways = set(wanted.values())
         reach = Reach.find(host.routes, self._packed_addresses, gateways)
-        tunnel_index = tunnel.index()
         # Until the coordinator has sent its route table, only the few peers in the spec are known.
         has_table = host.route_file.table is not None
         if has_table:
@@ -196,14 +213,9 @@ class PodRoutes(Resource):
         host.routes.mtu_to_hosts = self._smallest_mtu(reach.mtu(gateways), remote.tunnel)
 
         direct = {destination: via for destination, via in wanted.items() if destination not in remote.next_hops}
-        changes = _RouteChanges(direct=direct, invalid=invalid, tunnel=remote.tunnel, has_table=has_table)
+        changes = RouteChanges(direct=direct, invalid=invalid, tunnel=remote.tunnel, has_table=has_table)
         if self.use == "send":  # otherwise the remote pods get no route, because the network's routers know them
             changes.tunneled = remote.next_hops
-        self._subtract_kernel_routes(changes, kernel_routes, tunnel_index)
-        if tunnel_index and not has_table:
-            # Leave the existing tunnel alone: one that is set up for the spec's few peers would drop all other hosts.
-            changes.tunnel = None
-            changes.tunneled = {}
         return changes
 
     def _plan_remote_routes(
@@ -243,7 +255,7 @@ class PodRoutes(Resource):
         return min((mtu for mtu in mtus if mtu), default=0)
 
     def _subtract_kernel_routes(
-        self, changes: _RouteChanges, kernel_routes: Iterable[KernelRoute], tunnel_index: int | None
+        self, changes: RouteChanges, kernel_routes: Iterable[KernelRoute], tunnel_index: int | None
     ) -> None:
         """Drop the routes that the kernel already has from `changes`, and add the removal of obsolete routes."""
         wanted_destinations = changes.direct.keys() | changes.tunneled.keys()
@@ -295,7 +307,7 @@ def _is_on_tunnel(route: KernelRoute, tunnel_index: int | None) -> bool:
     return bool(tunnel_index) and route.device == tunnel_index
 
 
-async def _apply_changes(host: Host, changes: _RouteChanges) -> None:
+async def _apply_changes(host: Host, changes: RouteChanges) -> None:
     """Change the routes and the tunnel. Raises KubefortError afterwards if any route has failed or is invalid."""
     # The direct routes come first, so that a tunnel that cannot be set up does not block them.
     errno_by_destination = host.routes.change(changes.direct)
@@ -312,7 +324,7 @@ async def _apply_changes(host: Host, changes: _RouteChanges) -> None:
         raise KubefortError(_summarize_failures(changes, errno_by_destination))
 
 
-def _summarize_failures(changes: _RouteChanges, errno_by_destination: Mapping[bytes, int]) -> str:
+def _summarize_failures(changes: RouteChanges, errno_by_destination: Mapping[bytes, int]) -> str:
     """Describe the first route that has failed or is invalid, and count the others."""
     if errno_by_destination:
         destination, code = next(iter(errno_by_destination.items()))
@@ -324,11 +336,11 @@ def _summarize_failures(changes: _RouteChanges, errno_by_destination: Mapping[by
     return f"{message} (and {other_count} more routes)" if other_count else message
 
 
-def _format_destination(destination: bytes) -> str:
+def format_destination(destination: bytes) -> str:
     return f"{ipaddress.ip_address(destination[:-1])}/{destination[-1]}"
 
 
-async def _describe_tunnel_changes(changes: _RouteChanges) -> list[str]:
+async def _describe_tunnel_changes(changes: RouteChanges) -> list[str]:
     if changes.tunnel:
         return await changes.tunnel.difference()
     if changes.has_table and await tunnel.exists():
@@ -336,7 +348,7 @@ async def _describe_tunnel_changes(changes: _RouteChanges) -> list[str]:
     return []
 
 
-def _describe_route_changes(changes: _RouteChanges) -> list[str]:
+def _describe_route_changes(changes: RouteChanges) -> list[str]:
     """Return diff lines for the first invalid and the first differing routes, and one that counts the others."""
     destinations = list(changes.direct | changes.tunneled)
     lines = changes.invalid[:MAX_SHOWN_ROUTES]
@@ -347,19 +359,19 @@ def _describe_route_changes(changes: _RouteChanges) -> list[str]:
     return lines
 
 
-def _describe_change(destination: bytes, changes: _RouteChanges) -> str:
+def _describe_change(destination: bytes, changes: RouteChanges) -> str:
     current_gateway = changes.current_gateways.get(destination)
     wanted_gateway = changes.tunneled.get(destination) or changes.direct[destination]
     actual = f"goes via {ipaddress.ip_address(current_gateway)}" if current_gateway else "is missing"
     expected = f"via {ipaddress.ip_address(wanted_gateway)}" if wanted_gateway else "no route"
     if destination in changes.tunneled:
         expected += f" on {DEVICE}"
-    return f"route {_format_destination(destination)}: {actual}, expected {expected}"
+    return f"route {format_destination(destination)}: {actual}, expected {expected}"
 
 
 def _describe_failure(destination: bytes, gateway: bytes, code: int) -> str:
     if not gateway:
-        return f"cannot remove the route to {_format_destination(destination)}: {os.strerror(code)}"
+        return f"cannot remove the route to {format_destination(destination)}: {os.strerror(code)}"
     is_unreachable = code in (errno.ENETUNREACH, errno.EHOSTUNREACH)
     reason = "this host has no route to that address" if is_unreachable else os.strerror(code)
-    return f"cannot add route to {_format_destination(destination)} via {ipaddress.ip_address(gateway)}: {reason}"
+    return f"cannot add route to {format_destination(destination)} via {ipaddress.ip_address(gateway)}: {reason}"

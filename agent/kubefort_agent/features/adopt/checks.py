@@ -18,8 +18,8 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.settings.cluster import flag_values
 from kubefort.pki.ca import issued_names
-from kubefort.system import tls
-from kubefort.system.paths import KUBERNETES, MANIFESTS
+from kubefort.system import file_status, files, tls
+from kubefort.system.paths import COORDINATOR, DATABASE, FLEET_CA, IDENTITY, KUBERNETES, MANIFESTS
 
 from kubefort_agent.core.components import kernel_settings, kubelet
 from kubefort_agent.core.components.component import Context
@@ -375,7 +375,22 @@ async def _check_cgroup_driver(host: Host, spec: NodeSpec) -> list[Check]:
     return [Check("HostSetting-SystemdCgroup", "error", message, hint)]
 
 
+@_before_adoption
+async def former_coordinator(host: Host, spec: NodeSpec) -> list[Check]:
+    """Check that the host has no other coordinator, as after a hand-back. It would never become a replica."""
+    if not spec.is_control_plane or not file_status.exists(host.path(DATABASE)):
+        return []
+    trusted_cas = files.text_or_empty(host.path(IDENTITY / "ca.crt"))
+    for ca_file in host.path(COORDINATOR).glob(f"{FLEET_CA}*.crt"):
+        if ca_file.read_text().strip() in trusted_cas:
+            return []
+    message = f"{COORDINATOR} belongs to another coordinator than the one that adopts the cluster"
+    hint = f"run `systemctl stop kubefort-coordinator`, and move {COORDINATOR} away; it has CA keys and snapshots"
+    return [Check("FormerCoordinator", "error", message, hint)]
+
+
 CHECKS = {
+    "FormerCoordinator": former_coordinator,
     "DuplicateManifest": duplicate_manifests,
     "KubeletUnit": kubelet_unit,
     "NotInForce": not_in_force,

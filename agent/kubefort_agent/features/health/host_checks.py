@@ -176,7 +176,7 @@ async def _probe_runtime(name: str, root: Path) -> Condition:
 
 async def _read_vip_status(spec: NodeSpec, grace: GracePeriods) -> dict[str, object] | None:
     """Return the status of kubefort-vip: {} if it has failed or is not needed, and None if it may only be slow."""
-    return await read_status(grace) if spec.reaches("node") and spec.vips else {}
+    return await read_status(grace) if spec.holds_vips else {}
 
 
 async def _check_cluster_ips(spec: NodeSpec, root: Path, grace: GracePeriods) -> tuple[Check, ...]:

@@ -18,6 +18,7 @@ from kubefort_agent.core.reconcile.reconciler import Preflight
 from kubefort_agent.core.watchers.watcher import Scope
 from kubefort_agent.system.loop_thread import LoopThread
 lazy from kubefort_agent.features.bgp.checks import can_use
+lazy from kubefort_agent.features.hand_back.checks import can_hand_back
 lazy from kubefort_agent.features.preflight.machine import modules
 lazy from kubefort_agent.features.preflight.network_policies import can_enforce
 lazy from kubefort_agent.features.virtual_ip.checks import next_virtual_ip, unusable_pools
@@ -49,5 +50,7 @@ async def _check(scope: Scope, preflight: Preflight, request: fleet_pb2.RunCheck
         return tuple(await modules(host, msgspec.structs.replace(spec, modules=names)))
     if request.network_policies:
         return tuple(await can_enforce(host))
+    if request.hand_back:
+        return tuple(await can_hand_back(host, spec))
     upgrade = decode(request.upgrade, Upgrade, source)
     return await preflight(host, msgspec.structs.replace(spec, upgrade=upgrade).upgraded)

@@ -211,7 +211,7 @@ class VipConfig(Resource):
 def virtual_ip(context: Context) -> Iterator[Resource]:
     """Yield the keys, the configuration and the unit of kubefort-vip. Each needs the ones before it."""
     spec = context.spec
-    if spec.vips and spec.reaches("node"):
+    if spec.holds_vips:
         yield from (Secret(CACHE_DIRECTORY / key.secret, key.secret) for key in spec.vip_keys)
         yield VipConfig(spec, spec.vips[0])
         yield vip_unit(context)

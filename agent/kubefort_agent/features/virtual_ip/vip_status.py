@@ -63,13 +63,13 @@ class VipWatcher(HostWatcher):
     def forget(self) -> None:
         spec = self._spec()
         self._reported_fields = ()
-        self._report.publish(vip={}, vip_unknown=bool(spec and spec.vips and spec.reaches("node")))
+        self._report.publish(vip={}, vip_unknown=bool(spec and spec.holds_vips))
 
     async def check(self) -> None:
         spec = self._spec()
         is_moving = spec is not None and bool(spec.vip_holder or spec.vip_leaving)
         self.interval_s = MOVING_INTERVAL_S if is_moving else INTERVAL_S
-        if spec is None or not spec.vips or not spec.reaches("node"):
+        if spec is None or not spec.holds_vips:
             self._seen_events = None
             self.forget()
             return

@@ -11,7 +11,7 @@ FORWARD = "KUBEFORT-FORWARD"
 MULTICAST = {"iptables": "224.0.0.0/4", "ip6tables": "ff00::/8"}
 UNREACHABLE = {"iptables": "icmp-port-unreachable", "ip6tables": "icmp6-port-unreachable"}
 
-_JUMPS = (("nat", "POSTROUTING", NAT), ("filter", "FORWARD", FORWARD))
+JUMPS = (("nat", "POSTROUTING", NAT), ("filter", "FORWARD", FORWARD))
 """For each of Kubefort's chains: its table, the built-in chain that jumps to it, and its name."""
 _IP_VERSIONS = {"iptables": 4, "ip6tables": 6}
 _KUBERNETES_PREFIXES = ("KUBE-", "CNI-", "KUBEFORT-")
@@ -52,7 +52,7 @@ async def difference(pods: Iterable[str], services: Iterable[str]) -> tuple[str,
     """Return a diff line for each rule that is missing (+) or unexpected (-)."""
     lines: list[str] = []
     for binary, wanted in rules(pods, services).items():
-        for table, parent, chain in _JUMPS:
+        for table, parent, chain in JUMPS:
             present = await _list_rules(binary, table, chain)
             lines += [f"{binary} {table}: + {rule}" for rule in wanted[chain] if rule not in present]
             lines += [f"{binary} {table}: - {rule}" for rule in present if rule not in wanted[chain]]
@@ -69,7 +69,7 @@ async def _list_rules(binary: str, table: str, chain: str) -> list[str]:
 async def apply(pods: Iterable[str], services: Iterable[str]) -> None:
     """Replace each chain in one transaction, then add the jump to it."""
     for binary, wanted in rules(pods, services).items():
-        for table, parent, chain in _JUMPS:
+        for table, parent, chain in JUMPS:
             text = "\n".join([f"*{table}", f":{chain} - [0:0]", *wanted[chain], "COMMIT", ""])
             await run(f"{binary}-restore", "-w", "--noflush", stdin=text.encode(), timeout=30)
             check = await run(binary, "-w", "-t", table, "-C", parent, "-j", chain, check=False)
@@ -80,7 +80,7 @@ async def apply(pods: Iterable[str], services: Iterable[str]) -> None:
 async def remove() -> None:
     """Remove Kubefort's chains and the jumps to them."""
     for binary in MULTICAST:
-        for table, parent, chain in _JUMPS:
+        for table, parent, chain in JUMPS:
             await remove_chain(binary, table, chain, (parent,))
 
 

@@ -117,7 +117,12 @@ async def is_applied(local: bytes, hosts: Collection[bytes], subnets: Sequence[s
 
 
 async def apply(local: bytes, hosts: Collection[bytes], subnets: Sequence[str], *, snat: bool = False) -> None:
-    """Replace the table in one transaction. `local` and `hosts` are packed addresses. Raises CommandFailed.
+    """Replace the table in one transaction. See `script` for the arguments. Raises CommandFailed."""
+    await run("nft", "-f", "-", stdin=script(local, hosts, subnets, snat=snat).encode(), timeout=30)
+
+
+def script(local: bytes, hosts: Collection[bytes], subnets: Sequence[str], *, snat: bool = False) -> str:
+    """Return the input for `nft -f` that replaces the table. `local` and `hosts` are packed addresses.
 
     With `snat`, the traffic of pods and Services to the `hosts` comes from `local`, whichever device it leaves by.
     """
@@ -136,7 +141,7 @@ async def apply(local: bytes, hosts: Collection[bytes], subnets: Sequence[str], 
         lines += [f'{rule} comment "{digest}"' for rule in chain.rules]
         lines.append("}")
     lines.append("}\n")
-    await run("nft", "-f", "-", stdin="\n".join(lines).encode(), timeout=30)
+    return "\n".join(lines)
 
 
 async def remove() -> None:

@@ -273,10 +273,13 @@ def _confirmed_by_pod(settings: Settings, pod: Object, live_flags: Object) -> Se
     """Return those of the configured flags and volumes that the pod really has."""
     volumes = pod["spec"].get("volumes") or ()
     host_paths = {volume["name"]: volume.get("hostPath", {}).get("path") for volume in volumes}
+    # After a hand-back, kubeadm-config has the mounts of `files` under other names than the pod.
+    kubefort_paths = [path for name, path in host_paths.items() if name.startswith("kubefort-")]
     confirmed: Settings = {}
     for key, value in settings.items():
         is_live_flag = key.field == "extraArgs" and live_flags.get(key.name) == value
-        is_live_volume = key.field == "extraVolumes" and host_paths.get(key.name) == value.get("hostPath")
+        live_paths = (host_paths.get(key.name), *kubefort_paths)
+        is_live_volume = key.field == "extraVolumes" and value.get("hostPath") in live_paths
         if is_live_flag or is_live_volume:
             confirmed[key] = value
     return confirmed

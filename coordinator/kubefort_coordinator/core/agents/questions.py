@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kubefort.errors import InvalidInput
 from kubefort.model.hosts import connectivity
-from kubefort.model.hosts.spec import Upgrade
+from kubefort.model.hosts.spec import HandBackSpec, Upgrade
 from kubefort.model.hosts.status import Check
 from kubefort.model.network.bgp import Bgp
 from kubefort.model.network.policies import PolicyMode
@@ -118,7 +118,8 @@ class Questions:
         self.logs = LogRelay(notifier)
         self.holds = TrafficPauses(notifier)
         self.preflight: RemoteChecks[
-            Upgrade | VirtualIP | Bgp | ServiceLoadBalancer | PolicyMode | tuple[str, ...], tuple[Check, ...]
+            Upgrade | VirtualIP | Bgp | ServiceLoadBalancer | PolicyMode | HandBackSpec | tuple[str, ...],
+            tuple[Check, ...],
         ] = RemoteChecks(notifier)
         self.health: RemoteChecks[None, HostHealth] = RemoteChecks(notifier)
         self.pods: RemoteChecks[connectivity.ConnectivityRequest, connectivity.ConnectivityAnswer] = RemoteChecks(

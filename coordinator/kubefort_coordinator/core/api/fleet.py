@@ -15,7 +15,7 @@ from kubefort.migrations import last_release
 from kubefort.model import bounds, document
 from kubefort.model.access import AuditEntry
 from kubefort.model.hosts import connectivity, reasons
-from kubefort.model.hosts.spec import NodeSpec, decode_stored
+from kubefort.model.hosts.spec import HandBackSpec, NodeSpec, decode_stored
 from kubefort.model.hosts.status import Check, Event, NodeStatus
 from kubefort.model.network.bgp import Bgp
 from kubefort.model.network.routes import RouteTable
@@ -69,6 +69,7 @@ _CHECKS_FIELDS: dict[type, str] = {
     ServiceLoadBalancer: "pools",
     tuple: "modules",
     str: "network_policies",
+    HandBackSpec: "hand_back",
 }
 """The field of RunChecks for each type of change. An Upgrade goes into "upgrade"."""
 

@@ -293,6 +293,7 @@ def render(
         reboot=host.reboot_request,
         modules=modules,
         defaults_version=host.defaults_version,
+        hand_back=host.hand_back,
         tunnel=record.tunnel if host_settings.announces_pods else "",
     )
     if not is_control_plane:

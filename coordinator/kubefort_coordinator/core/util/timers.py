@@ -16,6 +16,7 @@ Purpose = Literal[
     "forced-reset",
     "healthy",
     "import-failed",
+    "keepalived",
     "moved-pods",
     "long-drain",
     "kube-proxy",

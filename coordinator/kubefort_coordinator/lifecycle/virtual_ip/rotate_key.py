@@ -127,6 +127,12 @@ def phases(_: VipRotateKeyArguments, coordinator: Coordinator) -> tuple[Phase, .
 def check(_: VipRotateKeyArguments, coordinator: Coordinator) -> None:
     """Raise Refused if the cluster has neither a virtual IP nor Service addresses, or may have newer keys."""
     coordinator.terms.require_current_keys()
+    if any(host.hand_back for host in coordinator.hosts.control_planes()):
+        # Two hosts would hold the address.
+        raise Refused(
+            "cannot sign VRRP advertisements: keepalived on a host that is being handed back would not accept them",
+            "run `kfctl hand-back` to finish the hand-back",
+        )
     if coordinator.records.require_bootstrapped_cluster().cluster.service_load_balancer is None:
         require_virtual_ip(coordinator)
         if coordinator.records.require_cluster().announces_vip:

@@ -184,6 +184,20 @@ class RebootSpec(Document, frozen=True):
     boot_id: str = ""
 
 
+class HandBackSpec(Document, frozen=True):
+    """How far a host is to be handed back to kubeadm.
+
+    Attributes:
+        step: With "keepalived", that serves the virtual IP instead of kubefort-vip. With "released", the agent also
+            leaves everything in place and manages nothing any more. This is no stage: an agent that does not know it
+            must never take it for a reset.
+        kubelet: For "released", the KubeletConfiguration that `kubeadm upgrade` gives every host.
+    """
+
+    step: Literal["keepalived", "released"]
+    kubelet: dict[str, object] = {}
+
+
 class NodeSpec(Document, frozen=True):
     """The desired state of the host `node`.
 
@@ -225,6 +239,7 @@ class NodeSpec(Document, frozen=True):
         accepted_data: The tokens of the losses in NodeStatus.missing_data that an operator has accepted.
         modules: The kernel modules that the add-ons need.
         defaults_version: See kubefort.model.settings.defaults.
+        hand_back: Set once `kfctl hand-back` has reached this host.
     """
 
     generation: int
@@ -267,6 +282,7 @@ class NodeSpec(Document, frozen=True):
     accepted_data: tuple[str, ...] = ()
     modules: tuple[str, ...] = ()
     defaults_version: int = defaults.FIRST
+    hand_back: HandBackSpec | None = None
 
     def reaches(self, stage: Stage) -> bool:
         """Return whether the desired stage is `stage` or later."""
@@ -297,6 +313,16 @@ class NodeSpec(Document, frozen=True):
         if self.cluster.vip is None:
             return self.other_vips
         return (self.cluster.vip, *self.other_vips)
+
+    @property
+    def holds_vips(self) -> bool:
+        """Return whether kubefort-vip must serve `vips` on this host now."""
+        return bool(self.vips) and self.reaches("node") and self.hand_back is None
+
+    @property
+    def is_released(self) -> bool:
+        """Return whether the agent must give up this host without undoing anything."""
+        return self.hand_back is not None and self.hand_back.step == "released"
 
     @property
     def runs_vrrp(self) -> bool:

@@ -121,6 +121,10 @@ class AdoptArguments(BootstrapArguments, frozen=True):
     mirrored: dict[str, dict[str, str]] = {}
 
 
+class HandBackArguments(Document, frozen=True):
+    """Give up the management of the cluster, and leave it running for kubeadm."""
+
+
 class JoinArguments(Document, frozen=True):
     """Add a host to the cluster. The host's enrolment starts this operation."""
 

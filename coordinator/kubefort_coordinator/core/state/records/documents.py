@@ -8,6 +8,7 @@ from kubefort.model.document import Document
 from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
+    HandBackSpec,
     RebootSpec,
     RestoreCheck,
     SelfUpgradeSpec,
@@ -322,7 +323,7 @@ class HostRecord(Document, frozen=True):
         kubelet: The host's own kubelet settings.
         balancer: The load balancer on this host while the cluster switches kinds; "" follows the cluster.
         version: The host's Kubernetes version; "" follows the cluster.
-        restarts, paused_until, renew_before, containerd, adopted, smoke_test, accepted_data: See NodeSpec.
+        restarts, paused_until, renew_before, containerd, adopted, smoke_test, accepted_data, hand_back: See NodeSpec.
         certificate_not_after: When its newest client certificate expires, in seconds since 1970; 0 if unknown.
         key_step: The host's step in the current key rotation.
         observed_generation: The newest spec generation that the host has reported, and therefore has on disk.
@@ -395,6 +396,7 @@ class HostRecord(Document, frozen=True):
     pool_leftovers: PoolLeftovers | None = None
     defaults_version: int = defaults.FIRST
     parts: dict[str, object] = {}
+    hand_back: HandBackSpec | None = None
 
     @property
     def pool_name(self) -> str:

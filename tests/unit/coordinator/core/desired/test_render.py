@@ -10,6 +10,7 @@ from kubefort.errors import InvalidInput
 from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
+    HandBackSpec,
     RebootSpec,
     RestoreCheck,
     SelfUpgradeSpec,
@@ -229,6 +230,7 @@ HOST_VALUES: dict[str, Any] = {
     "replaced_keys": ("sha256:2",),
     "contested": "why",
     "untainted": True,
+    "hand_back": HandBackSpec("keepalived"),
 }
 CLUSTER_VALUES: dict[str, Any] = {
     "cluster": Cluster("v1.36.2", load_balancer="local"),
