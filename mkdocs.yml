@@ -37,6 +37,7 @@ nav:
       - tasks/small-clusters.md
       - tasks/first-application.md
       - tasks/adopt-kubeadm.md
+      - tasks/hand-back.md
       - tasks/air-gap.md
   - Add and remove hosts:
       - tasks/add-nodes.md

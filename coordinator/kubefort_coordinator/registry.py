@@ -7,6 +7,7 @@ from kubefort_coordinator.core.context import Coordinator
 from kubefort_coordinator.core.feature import Feature, install
 from kubefort_coordinator.features.adopt.feature import Adopt
 from kubefort_coordinator.features.deleted_nodes.feature import DeletedNodes
+from kubefort_coordinator.features.hand_back.feature import HandBack
 from kubefort_coordinator.features.host_failure.feature import HostFailure
 from kubefort_coordinator.features.notifications.feature import Notifications
 from kubefort_coordinator.features.patches.feature import Patches
@@ -62,6 +63,7 @@ FEATURES: tuple[Feature, ...] = (
     Reconfiguration(),
     Apply(),
     Adopt(),
+    HandBack(),
     ComponentUpgrade(),
     SelfUpgrade(),
     BundleRetention(),

@@ -19,6 +19,7 @@ _ONLY_ON_COORDINATOR = frozenset({f"{_SETTINGS}patches", f"{_SETTINGS}notificati
 UNKNOWN = _ONLY_ON_COORDINATOR | frozenset(
     {
         f"{_SPEC}defaultsVersion",
+        f"{_SPEC}handBack",
         f"{_SETTINGS}denyExternalIPs",
         f"{_SETTINGS}sysctls",
         f"{_SETTINGS}kernelModules",
