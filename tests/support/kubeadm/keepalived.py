@@ -68,6 +68,17 @@ def start(host: Host, vip: str, *, first: bool) -> None:
         until(f"{host.name} holds {vip}", lambda: f" {vip}/" in host.run("ip", "address", "show", "eth0"), 30)
 
 
+def install(host: Host) -> None:
+    """Leave a host as `apt install keepalived` does: with the binary and Debian's unit, enabled and not configured."""
+    with tempfile.TemporaryDirectory() as directory:
+        collect(Path(directory))
+        host.put(Path(directory), DIRECTORY)
+    command = f"{DIRECTORY}/lib/loader --library-path {DIRECTORY}/lib {DIRECTORY}/keepalived"
+    host.write("/usr/sbin/keepalived", f'#!/bin/sh\nexec {command} "$@"\n', 0o755)
+    host.put(Path("/lib/systemd/system/keepalived.service"), "/usr/lib/systemd/system/keepalived.service")
+    host.run("systemctl", "enable", "keepalived")
+
+
 def collect(directory: Path) -> None:
     """Copy the keepalived binary, its libraries and the dynamic loader into a directory."""
     machine.install({"keepalived": "keepalived"})

@@ -5,6 +5,7 @@ from typing import Literal, TypedDict
 from kubefort.model.hosts.spec import (
     Artifact,
     EtcdMembership,
+    HandBackSpec,
     RebootSpec,
     RestoreCheck,
     SelfUpgradeSpec,
@@ -137,6 +138,7 @@ class HostChanges(TypedDict, total=False):
     awaits_peer_url: bool
     left_behind: bool
     parts: dict[str, object]
+    hand_back: HandBackSpec | None
     bmc: Bmc | None
     pool: NodePool | None
     pool_leftovers: PoolLeftovers | None
