@@ -126,7 +126,11 @@ def _remove_headers(host: Host) -> None:
 
 
 def _files_that_may_have_headers(host: Host) -> Iterator[Path]:
-    for file in (*host.path("/etc").rglob("*"), *host.path(paths.KUBELET).glob("*")):
+    candidates = set(host.path(paths.KUBELET).glob("*"))
+    # The last two may be links to another disk, which the search of /etc does not follow.
+    for directory in ("/etc", paths.KUBERNETES, paths.CONFIG):
+        candidates.update(host.path(directory).rglob("*"))
+    for file in sorted(candidates):
         if header.is_allowed_in(file) and not file_status.is_symlink(file) and file_status.is_file(file):
             yield file
 
