@@ -19,6 +19,7 @@ from tests.gate.scenarios import (
     colleagues,
     crashes,
     diagnosis,
+    hand_back,
     healing,
     joining,
     network_policies,
@@ -106,6 +107,14 @@ JOURNEYS = (
             rollouts.an_upgrade_is_rolled_back,
             adopted.applications_survive_the_first_host,
             joining.a_removed_worker_keeps_no_credentials,
+        ),
+    ),
+    Journey(
+        "hand-back",
+        clusters.four_hosts_on_an_earlier_patch,
+        (
+            hand_back.a_member_keeps_its_routes_without_the_package,
+            hand_back.kubeadm_takes_the_cluster_and_gives_it_back,  # last, because its pod network then is external
         ),
     ),
     Journey(
