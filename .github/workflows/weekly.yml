@@ -33,7 +33,18 @@ jobs:
       fail-fast: false
       matrix:
         journey:
-          [quickstart, lived-in, run-modes, disasters, adoption, one-host, self-upgrade, bad-settings, add-ons, policies]
+          - quickstart
+          - lived-in
+          - run-modes
+          - disasters
+          - adoption
+          - hand-back
+          - one-host
+          - self-upgrade
+          - bad-settings
+          - unattended
+          - add-ons
+          - policies
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     steps:

@@ -177,6 +177,19 @@ SAMPLES: dict[str, Any] = {
     "sysctls": {"vm.max_map_count": "262144"},
     "kernelModules": ["nvme_tcp"],
     "networkPolicies": "ignored",
+    "patches": {
+        "check": True,
+        "windows": ["Sun 02:00-05:00"],
+        "delayHours": 24,
+        "binariesUrl": "https://mirror.example.org/kubernetes",
+        "registry": "https://registry.example.org",
+        "githubUrl": "https://mirror.example.org/github",
+    },
+    "notifications": {
+        "destinations": [{"name": "on-call", "urlFile": "password"}],
+        "heartbeatUrlFile": "password",
+        "errorAfterMinutes": 10,
+    },
     "controlPlaneWorkloads": True,
     "fencing": {"enabled": True, "maxMissing": 2},
     "bgp": {
