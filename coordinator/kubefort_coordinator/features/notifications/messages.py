@@ -166,7 +166,8 @@ def _commands(fixes: Iterable[Fix]) -> list[str]:
     """Return the first harmless kfctl commands, indented. Their descriptions can quote anything, and are left out."""
     lines = []
     for fix in fixes:
-        is_harmless_kfctl = fix.kind in ("run", "inspect") and not fix.destructive and fix.arguments[0] == "kfctl"
-        if is_harmless_kfctl and all(_PLAIN_WORD.fullmatch(word) for word in (*fix.arguments, fix.host or "-")):
+        is_harmless = fix.kind in ("run", "inspect") and not fix.destructive
+        is_plain = all(_PLAIN_WORD.fullmatch(word) for word in (*fix.arguments, fix.host) if word)
+        if is_harmless and is_plain and fix.arguments[:1] == ("kfctl",):
             lines.append(f"    {replace(fix, description='')}")
     return lines[:MAX_COMMANDS]

@@ -77,7 +77,8 @@ async def add_bundle(coordinator: Coordinator, version: str) -> None:
         await asyncio.to_thread(_complete, directory, bundle, bundles)
     except OSError as error:
         raise KubefortError(f"cannot copy the files of the running bundle: {error}") from error
-    await bundle_admission.add(coordinator, directory, keep_addons=True)
+    if not bundles.has(version):  # an admin may have added one meanwhile
+        await bundle_admission.add(coordinator, directory, keep_addons=True)
     await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
 
 
@@ -92,7 +93,7 @@ def _complete(directory: Path, bundle: PatchBundle, bundles: Bundles) -> None:
 
 
 async def create(
-    version: str, directory: Path, sites: PatchSettings, architecture: str | None, proxy: Mapping[str, str]
+    version: str, directory: Path, sites: PatchSettings, architecture: str, proxy: Mapping[str, str]
 ) -> None:
     """Download Kubernetes, etcd and their images into `directory`, or continue that. Raises Unavailable."""
     command = ["kfctl", "bundle", "create", version, f"--output-dir={directory}"]
@@ -101,9 +102,7 @@ async def create(
         f"--registry={sites.registry}",
         f"--github-url={sites.github_url}",
     ]
-    command += ["--containerd=none", "--cni-plugins=none", "--helm=none"]
-    if architecture:
-        command.append(f"--architecture={architecture}")
+    command += [f"--architecture={architecture}", "--containerd=none", "--cni-plugins=none", "--helm=none"]
     # The rest of the file system is read-only for the coordinator.
     environment = {"TMPDIR": str(directory), **proxy}
     try:
