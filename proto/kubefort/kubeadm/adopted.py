@@ -16,7 +16,15 @@ from kubefort.kubeadm.documents import combined, merged, patch_between
 from kubefort.model.hosts.status import KubeletFiles
 from kubefort.model.settings.cluster import FlagValue, HostKubelet, as_flag_value, flag_values
 
-HOST_CHECKS = ("DuplicateManifest", "KubeletUnit", "NotInForce", "KubeletServer", "ServedCertificate", "HostSetting")
+HOST_CHECKS = (
+    "FormerCoordinator",
+    "DuplicateManifest",
+    "KubeletUnit",
+    "NotInForce",
+    "KubeletServer",
+    "ServedCertificate",
+    "HostSetting",
+)
 """The preflight checks that find what an adoption would lose on a host."""
 ADDONS_CHECK = "AddonEdits"
 

@@ -64,6 +64,7 @@ COMMANDS = {
     "init": "--kubernetes-version v1.36.2 --dry-run",
     "join": "192.0.2.254 --token TOKEN --ca-cert-hash PIN --dry-run",
     "adopt": "--dry-run",
+    "hand-back": "--dry-run",
     "token create": "",
     "token list": "",
     "token delete": "TOKEN",
