@@ -45,7 +45,7 @@ QUIET_STEP_S = 6 * HOUR_S
 """While nothing happens, the clock moves this far at a time. Each step runs all controllers, and so takes CPU time."""
 REBOOT_WINDOW = "Sun 00:00-12:00"
 """A step must not skip the window."""
-PATCH_WINDOW = "Wed 00:00-12:00"
+PATCHES = PatchSettings(windows=("Wed 00:00-12:00",))
 HOSTS = (
     HostEntry("cp1", "control-plane"),
     HostEntry("cp2", "control-plane"),
@@ -244,7 +244,7 @@ class AgingSimulation(explorer.Simulation):
             encryption_at_rest=True,
             etcd_snapshots=EtcdSnapshots(interval_hours=SNAPSHOT_HOURS),
             reboot_schedule=RebootSchedule(windows=(REBOOT_WINDOW,)),
-            patches=PatchSettings(windows=(PATCH_WINDOW,)),
+            patches=PATCHES,
         )
         self.begin(BootstrapArguments(cluster, "cp1", HOSTS))
         assert self.kubernetes is not None, self.operations[0].error

@@ -4,8 +4,9 @@ import shutil
 from collections.abc import Iterator
 
 import pytest
+from kubefort.model.settings.patches import PatchSettings
 
-from tests.bench import years, years_sizes
+from tests.bench import years, years_cluster, years_sizes
 from tests.bench.years_cluster import DAY_S, AgingSimulation, simulated
 
 
@@ -17,6 +18,7 @@ def simulation() -> Iterator[AgingSimulation]:
 
 def test_four_short_months_need_no_person_and_leave_few_bundles(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(years, "MONTH_S", 3.6 * DAY_S)  # two weeks in all, of which the second has reboots
+    monkeypatch.setattr(years_cluster, "PATCHES", PatchSettings(windows=("00:00-00:00",), delay_hours=0))
     result = years.run(coordinators=3, months=4)
     assert (result.stops, result.refused) == ([], {})
     assert (result.version, result.upgrades, result.replacements) == ("v1.30.0", 5, 4)
