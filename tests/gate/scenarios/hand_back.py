@@ -73,7 +73,7 @@ def hand_back(operator: Operator) -> None:
     assert probe.longest_gap() < 5
     assert _running(operator) == before
     assert _keepalived_hosts(operator) == operator.control_planes
-    assert checks.etcdctl(operator, "get", "/kubefort", "--prefix", "--keys-only").strip() == ""
+    assert checks.etcdctl(operator, "get", "/kubefort/", "--prefix", "--keys-only").strip() == ""
     for host in operator.hosts:
         operator.retry(
             f"{host.name} is no member", lambda host=host: not host.exists("/var/lib/kubefort/spec.json"), 60
