@@ -42,6 +42,9 @@ UNUSED = shutil.ignore_patterns(
 )
 LIBRARIES = ("bz2", "crypto", "expat", "ffi", "gcc_s", "lzma", "mpdec", "sqlite3", "ssl", "stdc++", "z", "zstd")
 BUNDLED_CAS = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
+LISTED_PACKAGES = ("apprise/attachment", "apprise/config", "apprise/plugins")
+"""Apprise finds its plugins with os.listdir, and then imports them by name. So each module gets an empty file."""
+UNUSED_DATA = ("apprise/assets", "apprise/i18n")
 RECIPE = ("interpreter.py", "conda.py", "elf.py", "wheels.py", "runtime/archive.py", "runtime/sitecustomize.py")
 UNUSED_CACHE_S = 14 * 86400
 
@@ -102,6 +105,12 @@ async def assemble(machine: str, key: str, tree: Path, scratch: Path) -> list[Co
     for wheel in await wheels.download(PYTHON, machine, scratch / "wheels"):
         wheels.unpack(wheel, sources)
         components.append(wheels.describe(wheel))
+    for directory in UNUSED_DATA:
+        shutil.rmtree(sources / directory)
+    for package in LISTED_PACKAGES:
+        (modules / package).mkdir(parents=True)
+        for module in (sources / package).iterdir():
+            (modules / package / module.name).touch()
     for path in (path for path in sources.rglob("*") if path.is_file() and path.suffix != ".py"):
         target = modules / path.relative_to(sources)
         target.parent.mkdir(parents=True, exist_ok=True)
