@@ -45,6 +45,11 @@ class PatchSite:
         directory = bundle.ensure(CURRENT)
         binaries = {path.name: renamed(path.read_bytes()) for path in directory.glob("bin/kube*")}
         references = artifacts.kubeadm_images(directory / "bin/kubeadm", version)
+        # The Corefile depends on the tag of CoreDNS, so kubeadm must name one that suits the lab's older release.
+        repository, _, kubeadms_tag = references["coredns"].rpartition(":")
+        labs_tag = bundle.references(CURRENT)["coredns"].rpartition(":")[2].ljust(len(kubeadms_tag), "0")
+        binaries["kubeadm"] = binaries["kubeadm"].replace(kubeadms_tag.encode(), labs_tag.encode())
+        references["coredns"] = f"{repository}:{labs_tag}"
         # The lab's etcd is older than kubeadm's, so the schedule keeps it, and never runs the one from here.
         etcd = references["etcd"].rpartition(":")[2].partition("-")[0]
         binaries |= {"crictl": _CRICTL, **(other_binaries or {})}
