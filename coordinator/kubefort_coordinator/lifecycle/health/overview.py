@@ -95,6 +95,9 @@ class Overviews:
             answers, health = await self._check_health(
                 rows, query, thorough=request.thorough, may_start_pods=may_start_pods
             )
+        if request.check_health and self._has_lost_host_since(rows):
+            # A host that has died during the check would look like one whose agent has stopped.
+            probe = self._start_reachability_probe(self._rows.rows(answers), share=False)
         if probe is not None:
             waits_for_probe = request.check_health and (request.thorough or len(rows) <= LIVE_WORKERS)
             await asyncio.wait({probe}, timeout=None if waits_for_probe else PROBE_WAIT_S)
@@ -138,6 +141,10 @@ class Overviews:
             self._start_pods(rows_for_pods),
         )
         return answers, await self._with_connectivity(health, risks, thorough=thorough)
+
+    def _has_lost_host_since(self, earlier: Sequence[host_rows.Row]) -> bool:
+        connected = {row.name for row in earlier if row.state not in fleet.DISCONNECTED}
+        return any(row.name in connected and row.state in fleet.DISCONNECTED for row in self._rows.rows())
 
     def _unreachable_hosts(self, probe: asyncio.Task[frozenset[str]] | None) -> frozenset[str]:
         """Return the hosts that did not respond to the latest probe if that is recent, or else to this request's."""
@@ -191,8 +198,13 @@ class Overviews:
             risks += problems
         return risks
 
-    def _start_reachability_probe(self, rows: Sequence[host_rows.Row]) -> asyncio.Task[frozenset[str]] | None:
-        """Start to find out whether the first few disconnected hosts respond on the network."""
+    def _start_reachability_probe(
+        self, rows: Sequence[host_rows.Row], *, share: bool = True
+    ) -> asyncio.Task[frozenset[str]] | None:
+        """Start to find out whether the first few disconnected hosts respond on the network.
+
+        With `share`, a probe that is under way is used instead.
+        """
         disconnected = [row for row in rows if row.state in fleet.DISCONNECTED]
         control_planes = [row.name for row in disconnected if row.traits.role == CONTROL_PLANE]
         names = dict.fromkeys((*control_planes, *(row.name for row in disconnected[:LIVE_WORKERS])))
@@ -211,4 +223,4 @@ class Overviews:
             answers = await asyncio.gather(*map(responds, addresses))
             return frozenset(name for name, answer in zip(names, answers, strict=True) if not answer)
 
-        return self._unreachable.refresh(probe) if names else None
+        return self._unreachable.refresh(probe, share=share) if names else None

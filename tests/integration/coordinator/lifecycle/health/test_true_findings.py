@@ -1,5 +1,7 @@
 """The views name what is really going on."""
 
+import asyncio
+
 from kfctl.dashboard import source, views
 from kubefort.model.hosts.status import Check, Condition
 from kubefort.model.operations.operation import NodeArguments
@@ -25,6 +27,16 @@ def test_a_healthy_apply_is_named_and_is_never_an_error(simulate):
         cluster.wait(0.5)
     assert cluster.operation().status == "succeeded"
     assert (named, states) == ({"cp1", "cp2", "cp3"}, {"Ready", "Converging"})
+
+
+def test_a_host_that_dies_during_a_check_is_unreachable(cluster):
+    cluster.exact = True
+    cluster.host("w1").answers["health"] = lambda *_: asyncio.Event().wait()
+    cluster.later(0.5, lambda: cluster.simulation.power_off(cluster.host("w1")))
+    cluster.later(1.0, lambda: setattr(cluster.coordinator.sessions.session("w1"), "connections", 0))
+    reasons = [finding.reason for finding in status(cluster) if "w1" in finding.hosts]
+    assert "HostUnreachable" in reasons
+    assert "AgentDisconnected" not in reasons
 
 
 def test_a_dead_host_is_unreachable_before_its_connection_has_ended(cluster):
