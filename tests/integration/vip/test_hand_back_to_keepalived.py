@@ -1,8 +1,10 @@
 """Hosts switch from kubefort-vip to the real keepalived, with the configuration that a hand-back writes."""
 
+import asyncio
 import itertools
 import signal
 import time
+from types import SimpleNamespace
 
 import pytest
 from kubefort.model.hosts.spec import Node, NodeSpec
@@ -24,6 +26,10 @@ def switch(host, binary, nodes, vip):
     config = host.directory / f"keepalived{host.number}.conf"
     config.write_text(hand_back.configuration(spec, vip, VipInterfaces("eth0")))
     host.inside(binary, "--config-test", f"--use-file={config}")
+    agent_host = SimpleNamespace(path=lambda socket: host.run_dir / socket.name)
+    if asyncio.run(hand_back.ReleasedVip().diff(agent_host)):
+        asyncio.run(hand_back.ReleasedVip().apply(agent_host))
+        assert not asyncio.run(hand_back.ReleasedVip().diff(agent_host))
     host.kill(signal.SIGTERM)
     pids = (f"--pid={config}.pid", f"--vrrp_pid={config}.vrrp.pid")
     host.spawn(binary, "--dont-fork", "--log-console", "--vrrp", f"--use-file={config}", *pids)

@@ -14,6 +14,7 @@ from pathlib import Path
 from kubefort.errors import InvalidInput
 from kubefort.kubeadm.addresses import API_PORT, host_port
 from kubefort.model.hosts.spec import NodeSpec
+from kubefort.model.network.vip import SOCKET_PATH, VipRequest
 from kubefort.model.settings.cluster import VirtualIP
 from kubefort.system import files
 from kubefort.system.retry import within
@@ -25,6 +26,7 @@ from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.features.virtual_ip.resources import VipConfig, VipInterfaces, interfaces
 from kubefort_agent.system import Host
+from kubefort_agent.vip import client
 
 UNIT = "keepalived.service"
 CONFIG = Path("/etc/keepalived/keepalived.conf")
@@ -117,6 +119,20 @@ def configuration(spec: NodeSpec, vip: VirtualIP, chosen: VipInterfaces) -> str:
 
 
 @dataclass(frozen=True)
+class ReleasedVip(Resource):
+    """kubefort-vip does not hold the address. If it were only stopped, it would keep it until keepalived has it too."""
+
+    key = "released virtual IP"
+
+    async def diff(self, host: Host) -> tuple[str, ...]:
+        status = await client.status(host.path(SOCKET_PATH))
+        return ("kubefort-vip holds the virtual IP",) if status.get("state") == "active" else ()
+
+    async def apply(self, host: Host) -> None:
+        await client.ask(VipRequest(command="leave"), host.path(SOCKET_PATH))
+
+
+@dataclass(frozen=True)
 class KeepalivedConfig(Resource):
     """keepalived.conf, which replaces kubefort-vip.
 
@@ -170,6 +186,7 @@ def keepalived(spec: NodeSpec) -> Iterator[Resource]:
     if spec.hand_back is None or not spec.vips:
         return
     vip = spec.vips[0]
+    yield ReleasedVip()
     yield KeepalivedConfig(spec, vip)
     # Its peers change if a control-plane host is removed while the hand-back has stopped.
     yield Unit(UNIT, "", restart_on=tuple(node.address for node in spec.control_planes()))

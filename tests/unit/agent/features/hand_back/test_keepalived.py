@@ -29,6 +29,7 @@ def test_the_switch_changes_only_the_virtual_ip_and_stops_kubefort_vip_first():
     assert before.keys() - after.keys() == set(config.replaces)
     assert config.replaces[0] == "unit kubefort-vip.service", "its ExecStopPost reads the configuration"
     assert all(after[key] == resource for key, resource in before.items() if key in after)
+    assert list(after).index(keepalived.ReleasedVip.key) < list(after).index(config.key)
     assert list(after).index(config.key) < list(after).index("unit keepalived.service")
 
 
