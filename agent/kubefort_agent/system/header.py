@@ -12,7 +12,7 @@ _KUBEADM_FLAGS = "kubeadm-flags.env"
 
 # Do not reword: a file with an earlier wording would count as edited, and its component would be restarted.
 _TEXT = """\
-# Kubefort manages {path}, and reverts edits to it.
+# Kubefort manages {path}, and restores its own settings in it after an edit.
 # To change a setting, run `kfctl config edit`. To try an edit first, run `kfctl node pause HOST`.
 """
 
