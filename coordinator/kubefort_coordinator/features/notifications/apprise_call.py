@@ -18,9 +18,7 @@ def blocker(url: str, kind: str, title: str, body: str) -> str | None:
     asset = apprise.AppriseAsset(app_id=_NAME, app_desc=_NAME, app_url="", image_url_mask="", image_url_logo="")
     service = apprise.Apprise.instantiate(url, asset=asset)
     if service is None:  # Apprise's own message would quote the URL
-        return (
-            "Apprise does not accept the URL; a JSON webhook needs json:// or jsons:// instead of http:// or https://"
-        )
+        return "the URL is not one of Apprise; that of a JSON webhook starts with json:// or, for HTTPS, with jsons://"
     # As plain text, the body is escaped for each service.
     result = apprise.Apprise(service, asset=asset).notify(body, title, kind, body_format=apprise.NotifyFormat.TEXT)
     if result:

@@ -32,7 +32,7 @@ class AwaitTestMessages(Phase):
         if untested and all(outbox.error for outbox in untested):
             raise KubefortError(
                 "; ".join(f"cannot send a test message to {outbox.destination}: {outbox.error}" for outbox in untested),
-                "all settings are in force, and the leader keeps trying; correct the URL, and apply the file again",
+                "all settings are in force; correct the URL and apply the file again, or else repair the destination",
             )
         return wait_for_all([f"{outbox.destination} to accept it" for outbox in untested if not outbox.error])
 

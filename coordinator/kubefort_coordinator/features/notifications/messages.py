@@ -150,7 +150,10 @@ def _hosts_by_reason(errors: Iterable[Finding]) -> dict[str, list[str]]:
 
 def _error_headline(reason: str, hosts: Sequence[str]) -> str:
     place = f" on {format_names(hosts, 3)}" if hosts else ""
-    return f"{reason}{place}: {findings.CATALOGUE[reason].summary}"
+    summary = findings.CATALOGUE[reason].summary
+    if reason == findings.AGENT_DISCONNECTED.id:  # only `status` and `doctor` probe the host
+        summary = "the host is down or unreachable, or its agent has stopped"
+    return f"{reason}{place}: {summary}"
 
 
 def _error_lines(errors: Sequence[Finding]) -> list[str]:
