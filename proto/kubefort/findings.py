@@ -837,6 +837,13 @@ BACKUP_OUTDATED = declare("BackupOutdated", "warning", "the backup is out of dat
 
 # The coordinator and the cluster as a whole.
 NO_CLUSTER = declare("NoCluster", "error", "no cluster exists yet", by_hand("", "kfctl", "init", "--bundle", "DIR"))
+HANDED_BACK = declare(
+    "HandedBack",
+    "error",
+    "the cluster was handed back to kubeadm, so Kubefort no longer checks it",
+    by_hand("remove the package kubefort from every host"),
+    by_hand("to have Kubefort manage the cluster again", "kfctl", "adopt", "--bundle", "DIR"),
+)
 NO_BUNDLE = declare("NoBundle", "error", "the coordinator has no bundle", by_hand("", "kfctl", "bundle", "add", "DIR"))
 COORDINATOR_UNAVAILABLE = declare("CoordinatorUnavailable", "error", "no coordinator is available")
 STATE_MAY_BE_OUTDATED = declare(

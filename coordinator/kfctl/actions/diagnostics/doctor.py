@@ -35,7 +35,8 @@ ELECTION_WAIT_S = 5.0
 JUST_NOW_S = 25
 """A connectivity check of at most this age is described as "just now"."""
 _COORDINATOR_UNIT = "kubefort-coordinator.service"
-_UNITS = (_COORDINATOR_UNIT, "kubefort-agent.service", "kubefort-vip.service")
+_VIP_UNIT = "kubefort-vip.service"
+_UNITS = (_COORDINATOR_UNIT, "kubefort-agent.service", _VIP_UNIT)
 _UNIT_PROPERTIES = "UnitFileState,ActiveState,ConditionResult"
 
 
@@ -197,6 +198,8 @@ async def _check_units() -> list[Finding]:
             return problems
         properties = dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
         should_run = properties.get("UnitFileState") == "enabled" and properties.get("ConditionResult") != "no"
+        if unit == _VIP_UNIT and stored_spec() is None:
+            should_run = False  # ConditionResult is that of the last start, from before a reset or a hand-back
         state = properties.get("ActiveState")
         if should_run and state not in ("active", "activating"):
             spec = stored_spec()

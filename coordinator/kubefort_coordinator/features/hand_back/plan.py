@@ -48,7 +48,8 @@ async def require_no_blockers(coordinator: Coordinator) -> None:
     if not record.announces_vip:
         lines += await _keepalived_errors(coordinator)
     if lines:
-        raise Refused("\n  ".join(["cannot hand the cluster back:", *lines]), f"see {GUIDE}")
+        # Only the hint of an RPC's error keeps its lines.
+        raise Refused("cannot hand the cluster back yet", "\n".join([*lines, f"see {GUIDE}"]))
 
 
 def _traffic_blockers(coordinator: Coordinator, record: ClusterRecord) -> Iterator[HandBackBlocker]:

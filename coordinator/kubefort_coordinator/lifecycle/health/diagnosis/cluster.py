@@ -95,7 +95,8 @@ def _problems(overview: Overview, about_hosts: list[Finding]) -> list[Finding]:
         about_hosts = [finding for finding in about_hosts if finding.subject != findings.ETCD_SPACE.id]
 
     problems = [finding for finding in about_hosts if finding.reason in _DOWN_OR_DISCONNECTED]
-    if overview.cluster is None:
+    is_handed_back = any(finding.reason == findings.HANDED_BACK.id for finding in overview.findings or ())
+    if overview.cluster is None and not is_handed_back:
         problems.append(findings.NO_CLUSTER.report())
     problems += _check_restore_confirmed(overview)
     problems += _check_etcd_data(overview)

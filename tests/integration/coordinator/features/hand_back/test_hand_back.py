@@ -11,6 +11,7 @@ from kubefort.model.operations.operation import HandBackArguments, VipRotateKeyA
 from kubefort.model.settings.cluster import ComponentSettings
 from msgspec.structs import replace
 
+from tests.explore import callers
 from tests.explore.crashes import Killer
 
 NO_KEEPALIVED = Check("Keepalived", "error", "keepalived is missing")
@@ -100,6 +101,7 @@ def test_the_keys_and_a_new_snapshot_are_kept_and_a_second_run_changes_nothing(c
     assert (directory / "retired-1/cluster/ca.key").read_bytes() == ca_key
     assert list((directory / "retired-1/snapshots").glob("before-hand-back*"))
     assert cluster.json("hand-back --yes")["status"] == "unchanged"
+    assert [finding.reason for finding in callers.overview(cluster).findings] == ["HandedBack"]
 
 
 def test_a_dry_run_and_a_declined_question_change_nothing(cluster):
