@@ -43,7 +43,10 @@ UNUSED = shutil.ignore_patterns(
 LIBRARIES = ("bz2", "crypto", "expat", "ffi", "gcc_s", "lzma", "mpdec", "sqlite3", "ssl", "stdc++", "z", "zstd")
 BUNDLED_CAS = ("certifi/cacert.pem", "grpc/_cython/_credentials/roots.pem")
 LISTED_PACKAGES = ("apprise/attachment", "apprise/config", "apprise/plugins")
-"""Apprise finds its plugins with os.listdir, and then imports them by name. So each module gets an empty file."""
+"""Apprise finds its plugins with os.listdir, and then imports them by name.
+
+So each module gets an empty directory, which dpkg does not have to sync as it does a file.
+"""
 UNUSED_DATA = ("apprise/assets", "apprise/i18n")
 RECIPE = ("interpreter.py", "conda.py", "elf.py", "wheels.py", "runtime/archive.py", "runtime/sitecustomize.py")
 UNUSED_CACHE_S = 14 * 86400
@@ -108,9 +111,8 @@ async def assemble(machine: str, key: str, tree: Path, scratch: Path) -> list[Co
     for directory in UNUSED_DATA:
         shutil.rmtree(sources / directory)
     for package in LISTED_PACKAGES:
-        (modules / package).mkdir(parents=True)
         for module in (sources / package).iterdir():
-            (modules / package / module.name).touch()
+            (modules / package / module.stem).mkdir(parents=True)
     for path in (path for path in sources.rglob("*") if path.is_file() and path.suffix != ".py"):
         target = modules / path.relative_to(sources)
         target.parent.mkdir(parents=True, exist_ok=True)

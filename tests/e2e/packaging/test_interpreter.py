@@ -30,7 +30,7 @@ for top in ("kubefort", "kubefort_agent", "kubefort_coordinator", "kfctl"):
         sys.modules.get("typing_extensions", 1) or sys.modules.pop("typing_extensions")  # kubefort-vip blocks it
 import docker, httpx, minio, oras.client, psutil, pyrage, pyroute2, requests, rich.syntax, sqlite3, yaml.cyaml
 import apprise, compression.zstd
-assert apprise.Apprise.instantiate("mailtos://example.org") is not None
+assert apprise.Apprise.instantiate("mailtos://example.org?from=cluster@example.org") is not None
 for name in os.listdir(sys.path[0]):
     if name.endswith(".so"):
         importlib.import_module(name.partition(".")[0])
