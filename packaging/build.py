@@ -33,6 +33,7 @@ from pages import manual
 HERE = Path(__file__).resolve().parent
 TOP = HERE.parent
 STAGE = TOP / "build/packages"
+NOT_INSTALLED = shutil.ignore_patterns("__pycache__", "*.pyi", "*.proto", "py.typed", ".*")
 DIST = TOP / "dist"
 MACHINES = {"x86_64": "amd64", "aarch64": "arm64"}
 MODULES = ("proto/kubefort", "agent/kubefort_agent", "coordinator/kubefort_coordinator", "coordinator/kfctl")
@@ -58,7 +59,7 @@ def compressed(source: str) -> bytes:
 
 async def stage_modules(python: Path) -> None:
     for source in MODULES:
-        shutil.copytree(TOP / source, STAGE / "sources" / Path(source).name, ignore=kfctl_wheel.NOT_INSTALLED)
+        shutil.copytree(TOP / source, STAGE / "sources" / Path(source).name, ignore=NOT_INSTALLED)
     (STAGE / "sources" / PAGE).rename(STAGE / "page")
     for directory in (STAGE / "page").glob("**/"):
         directory.chmod(0o755)  # copytree keeps the modes of the checkout, which depend on its umask
