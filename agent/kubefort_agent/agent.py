@@ -35,6 +35,7 @@ from kubefort_agent.features.preflight import answers as preflight_answers
 from kubefort_agent.features.reboot.boot_event import BootWatcher
 from kubefort_agent.features.registry import WATCHERS
 from kubefort_agent.features.shutdown.cluster_shutdown import ClusterShutdown
+from kubefort_agent.features.virtual_ip.vip_status import VipWatcher
 from kubefort_agent.system import Host
 from kubefort_agent.system.host_paths import HostPaths
 from kubefort_agent.system.network.routes import AddressWatch
@@ -155,6 +156,7 @@ class Agent:
         if must_reconnect:
             self._link.reconnect()
         self._reconciler.accept(spec, self.name)
+        self.watchers.spec_changed()
 
     def _stop_if_removed(self) -> None:
         """Handle rejection by the coordinator: once the host is reset or released, delete its enrolment and stop."""
@@ -170,6 +172,11 @@ class Agent:
     async def _update_trusted_cas(self, _: object, trust: fleet_pb2.Trust) -> None:
         await apply_trust(self._identity, self._client, trust)
         self._report.changed.set()  # makes the link notice the new files, and reconnect
+
+    def _addresses_changed(self) -> None:
+        """Report at once: the virtual IP may have moved, and an operator who adds an address asks to use it next."""
+        self._report.changed.set()
+        self.watchers[VipWatcher].due.set()
 
     def _status_line(self) -> str:
         """Return the one-line status that `systemctl status` shows."""
@@ -190,10 +197,9 @@ class Agent:
             asyncio.ensure_future(self._shutdown.run()),
             asyncio.ensure_future(watchdog(self._status_line)),
         ]
-        link_task = asyncio.ensure_future(self._link.run())
+        link_task = asyncio.ensure_future(self._link.run(self.watchers.boot.is_under_way))
         tasks = [*local_tasks, link_task]
-        # Report a new IP address at once: an operator who adds one asks to use it next.
-        address_watch = AddressWatch(self._report.changed.set)
+        address_watch = AddressWatch(self._addresses_changed)
         notify("READY=1")
         _log.info("ready", host=self.name, generation=self._specs.generation)
 

@@ -1,18 +1,19 @@
 """The command line of kubefort-agent."""
 
 import argparse
-import asyncio
+import gc
 import sys
 from pathlib import Path
+lazy import asyncio
 
 from kubefort import __version__
 from kubefort.errors import KubefortError
-from kubefort.system import log, paths
 lazy from kubefort.model.document import decode, encode
 lazy from kubefort.model.hosts.spec import NodeSpec
 lazy from kubefort.model.hosts.status import Condition
+lazy from kubefort.system import log, paths
 
-lazy from kubefort_agent import desired
+lazy from kubefort_agent import desired, wait_for_disks, wait_for_etcd
 lazy from kubefort_agent.agent import Agent
 lazy from kubefort_agent.core.components.probes import probes
 lazy from kubefort_agent.core.reconcile.converge import observe
@@ -26,7 +27,6 @@ lazy from kubefort_agent.features.logs import support
 lazy from kubefort_agent.features.preflight.registry import EARLY_CHECKS, preflight
 lazy from kubefort_agent.system import Host, facts, memory
 lazy from kubefort_agent.system.loop_thread import DaemonThreads
-lazy from kubefort_agent.wait_for_disks import wait
 
 EXIT_DIFFERS = 3
 """The exit code of `plan` if the host differs from its desired state."""
@@ -55,6 +55,10 @@ COMMANDS = {
     "wait-for-disks": (
         "Wait until the disks that a service needs are mounted.",
         "The service's unit runs this command. The exit code is 75 if a disk is still missing after a minute.",
+    ),
+    "wait-for-etcd": (
+        "Wait until the etcd members that start before this host's respond.",
+        "kubefort-stagger.service runs this command at boot. It waits at most 15 seconds for each earlier member.",
     ),
     "save-routes": (
         "Write a unit that restores this host's pod routes at boot, without the agent.",
@@ -88,17 +92,26 @@ def parser() -> argparse.ArgumentParser:
         if name == "wait-for-disks":
             services = ("agent", "coordinator", "containerd", "docker", "etcd", "kubelet")
             command.add_argument("service", choices=services, metavar="SERVICE", help="One of %(choices)s.")
+        if name == "wait-for-etcd":
+            command.add_argument("address", metavar="ADDRESS", help="IP address of this host.")
+            command.add_argument("members", nargs="+", metavar="MEMBER", help="IP addresses in the order of starting.")
     return main_parser
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run a kubefort-agent command and return its exit code."""
-    options = parser().parse_args(arguments)
+    main_parser = parser()
+    options = main_parser.parse_args(arguments)
     if options.command == "version":
         sys.stdout.write(f"kubefort-agent {__version__}\n")
         return 0
     if options.command == "wait-for-disks":
-        return wait(options.service, options.root)
+        return wait_for_disks.wait(options.service, options.root)
+    if options.command == "wait-for-etcd":
+        if options.address not in options.members:
+            main_parser.error(f"{options.address} is not one of the members {' '.join(options.members)}")
+        wait_for_etcd.wait(options.address, options.members, options.root)
+        return 0
 
     try:
         return _run_async_command(options)
@@ -126,7 +139,9 @@ async def _run(root: Path) -> int:
     memory.limit_arenas()
     asyncio.get_running_loop().set_default_executor(DaemonThreads())
     sys.setswitchinterval(THREAD_SWITCH_INTERVAL_S)
-    await Agent(desired.DESIRED, preflight, root).run()
+    agent = Agent(desired.DESIRED, preflight, root)
+    gc.freeze()  # the modules stay anyway, and each collection would visit them all
+    await agent.run()
     return 0
 
 

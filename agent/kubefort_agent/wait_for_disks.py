@@ -1,10 +1,10 @@
 """`kubefort-agent wait-for-disks`, which units run before they start. Every boot waits for its imports."""
 
 import contextlib
-import socket
 import sys
 import time
 from pathlib import Path
+lazy import socket
 
 from kubefort.disks import WAITING, DataDirectory, Disks, etcd_would_found
 from kubefort.system import file_status, paths

@@ -1,7 +1,6 @@
 """The command line of kubefort-coordinator."""
 
 import argparse
-import asyncio
 import contextlib
 import os
 import resource
@@ -9,42 +8,41 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
+lazy import asyncio
 
-from kubefort.system import file_status
+from kubefort import __version__
+from kubefort.errors import InvalidInput, KubefortError, Refused
+lazy import msgspec
+lazy from kubefort.model import document
+lazy from kubefort.model.operations.restore import RestorePlan, RestoreRequest, StoredState
+lazy from kubefort.model.reports.etcd_status import EtcdStatus
+lazy from kubefort.model.reports.health import Finding
+lazy from kubefort.model.reports.overview import SnapshotOverview
+lazy from kubefort.pki import identity
+lazy from kubefort.pki.ca import load_csr
+lazy from kubefort.system import file_status, files, log, paths
+lazy from kubefort.system.sd_notify import notify, watchdog
+lazy from kubefort.system.supervisor import Supervisor
 
-from kubefort_coordinator.core.state.records import opening
+lazy from kubefort_coordinator.core.context import Coordinator
+lazy from kubefort_coordinator.core.daemon import after_boot
+lazy from kubefort_coordinator.core.pki import operators
+lazy from kubefort_coordinator.core.pki.keystore import Pki
+lazy from kubefort_coordinator.core.state import audit
+lazy from kubefort_coordinator.core.state.records import opening
+lazy from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
+lazy from kubefort_coordinator.core.state.store import Store
+lazy from kubefort_coordinator.core.state.store.sqlite import SqliteStore
+lazy from kubefort_coordinator.features.metrics.endpoint import Endpoint
+lazy from kubefort_coordinator.features.power.lost_quorum import local_power
+lazy from kubefort_coordinator.lifecycle.backups import backup, backup_file, backup_origin, snapshots
+lazy from kubefort_coordinator.lifecycle.etcd_repair import etcd_status, space
+lazy from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
+lazy from kubefort_coordinator.lifecycle.restore import prepare as restore_cluster
+lazy from kubefort_coordinator.registry import FEATURES, with_features
 
 # gRPC logs every failed handshake and malformed call, without a limit. It reads this variable when it is imported.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-
-import msgspec
-from kubefort import __version__
-from kubefort.errors import InvalidInput, KubefortError, Refused
-from kubefort.model import document
-from kubefort.model.operations.restore import RestorePlan, RestoreRequest, StoredState
-from kubefort.model.reports.etcd_status import EtcdStatus
-from kubefort.model.reports.health import Finding
-from kubefort.model.reports.overview import SnapshotOverview
-from kubefort.pki import identity
-from kubefort.pki.ca import load_csr
-from kubefort.system import files, log, paths
-from kubefort.system.sd_notify import notify, watchdog
-from kubefort.system.supervisor import Supervisor
-
-from kubefort_coordinator.core.context import Coordinator
-from kubefort_coordinator.core.pki import operators
-from kubefort_coordinator.core.pki.keystore import Pki
-from kubefort_coordinator.core.state import audit
-from kubefort_coordinator.core.state.records.documents import CoordinatorSettings
-from kubefort_coordinator.core.state.store import Store
-from kubefort_coordinator.core.state.store.sqlite import SqliteStore
-from kubefort_coordinator.features.metrics.endpoint import Endpoint
-from kubefort_coordinator.features.power.lost_quorum import local_power
-from kubefort_coordinator.lifecycle.backups import backup, backup_file, backup_origin, snapshots
-from kubefort_coordinator.lifecycle.etcd_repair import etcd_status, space
-from kubefort_coordinator.lifecycle.replication.leadership import LeaderElection
-from kubefort_coordinator.lifecycle.restore import prepare as restore_cluster
-from kubefort_coordinator.registry import FEATURES, with_features
 
 _AddCommand = Callable[[str, str, str], argparse.ArgumentParser]
 """Adds a command with a name, a summary and details, and returns its parser."""
@@ -365,6 +363,8 @@ def _run_outage_command(arguments: argparse.Namespace) -> None:
 def main() -> None:
     """Run a kubefort-coordinator command."""
     arguments = parser().parse_args()
+    if arguments.command == "run":
+        after_boot.wait_for_api(arguments.state_dir)
     log.setup(arguments.log_level)
     try:
         _run_command(arguments)

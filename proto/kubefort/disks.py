@@ -10,18 +10,17 @@ The units of the directory's users run `kubefort-agent wait-for-disks` before th
 import contextlib
 import os
 import re
-import uuid
 from collections.abc import Iterable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
+lazy import uuid
 
 from kubefort.errors import InvalidInput
 from kubefort.model.document import Document, decode, encode
-from kubefort.model.hosts.disks import MissingData
 from kubefort.system import file_status, files
 from kubefort.system.mounts import Mounts, table
 from kubefort.system.paths import DISK_RECORDS, ETCD_DATA, MANIFESTS, SCRATCH_DISKS, STATE
+lazy from kubefort.model.hosts.disks import MissingData
 
 MARKER = ".kubefort-disk"
 WAITING = 75
@@ -50,8 +49,7 @@ _REPLACEABLE = ("binaries", "kubelet", "containerd", "docker")
 """The directories that may be on a scratch disk. The others have keys or data that the agent cannot write again."""
 
 
-@dataclass(frozen=True)
-class DataDirectory:
+class DataDirectory(NamedTuple):
     """A directory to wait for. `users` are the services that must not start without its data."""
 
     name: str

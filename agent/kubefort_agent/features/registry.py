@@ -6,6 +6,7 @@ from kubefort_agent.core.watchers.watcher import HostWatcher
 from kubefort_agent.features.bgp.before_shutdown import ShutdownWatcher
 from kubefort_agent.features.bgp.session_status import BgpWatcher
 from kubefort_agent.features.healing.kubelet_state import KubeletWatcher
+from kubefort_agent.features.healing.leader_leases import LeaderLeaseWatcher
 from kubefort_agent.features.healing.pod_leftovers import LeftoverWatcher
 from kubefort_agent.features.healing.policy_enforcer import PolicyEnforcerWatcher
 from kubefort_agent.features.healing.runtime_damage import ContainerdWatcher, DockerWatcher
@@ -30,6 +31,7 @@ WATCHERS: tuple[type[HostWatcher], ...] = (
     KubeletWatcher,
     ContainerdWatcher,
     DockerWatcher,
+    LeaderLeaseWatcher,
     LeftoverWatcher,
     PolicyEnforcerWatcher,
     HealthWatcher,

@@ -77,7 +77,7 @@ def is_uncommitted(member: Path) -> bool:
         if _contains_vote_or_commit(log.read(_MAX_WRITE_SIZE)):
             return False
         while chunk := log.read(_CHUNK_SIZE):
-            if chunk.strip(b"\0"):
+            if not _is_zeros(chunk):
                 return False
     return True
 
@@ -95,6 +95,10 @@ def member_id(member: Path) -> int | None:
     return None
 
 
+def _is_zeros(data: bytes) -> bool:
+    return data == bytes(len(data))  # many times faster than a search, for the 64 MB that etcd preallocates
+
+
 def _has_vote_or_commit(state: dict[int, int]) -> bool:
     """Return whether a Raft state has a vote or a commit index."""
     return bool(state.get(_STATE_VOTE) or state.get(_STATE_COMMIT))
@@ -102,6 +106,8 @@ def _has_vote_or_commit(state: dict[int, int]) -> bool:
 
 def _contains_vote_or_commit(torn: bytes) -> bool:
     """Return whether a vote or commit follows a damaged record. If so, the damage is not just a torn first write."""
+    if _is_zeros(torn):
+        return False
     # Records are aligned to the size of a header, so try each such word that could be the header of a state record.
     aligned_size = len(torn) - len(torn) % _HEADER_SIZE
     for index, header in enumerate(memoryview(torn[:aligned_size]).cast("Q")):

@@ -45,8 +45,8 @@ def texts(unit: str, root: Path) -> dict[str, str]:
     existing = [path for path in unit_paths if file_status.is_file(local(root, path))]
     drop_ins: dict[str, str] = {}
     for unit_path in unit_paths:
-        for file in root.glob(f"{unit_path.lstrip('/')}.d/*.conf"):
-            drop_ins.setdefault(file.name, f"{unit_path}.d/{file.name}")
+        for name in glob.glob("*.conf", root_dir=f"{root}/{unit_path}.d", include_hidden=True):
+            drop_ins.setdefault(name, f"{unit_path}.d/{name}")
     paths = existing[:1] + [drop_ins[name] for name in sorted(drop_ins)]
     return {path: read(root, path) for path in paths if file_status.is_file(local(root, path))}
 

@@ -28,6 +28,7 @@ def clear_enrolment(root: Path = Path("/")) -> None:
         return root / str(path).lstrip("/")
 
     shutil.rmtree(under_root(paths.ARTIFACTS), ignore_errors=True)
+    shutil.rmtree(under_root(paths.HELD_LEASES), ignore_errors=True)
     for path in (files.copy_of(paths.SPEC), files.copy_of(paths.LEDGER), paths.LEDGER):
         files.remove(under_root(path))
     files.remove(under_root(paths.ROUTES))

@@ -1,16 +1,16 @@
 """Atomic, durable file operations that survive a power failure. All file writes go through this module."""
 
 import contextlib
-import hashlib
 import io
-import json
 import os
 import re
 import stat
 import sys
-import tempfile
 from pathlib import Path
 from typing import Any
+lazy import hashlib
+lazy import json
+lazy import tempfile
 
 from kubefort.system import file_status
 

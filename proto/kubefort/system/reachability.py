@@ -25,14 +25,15 @@ async def is_reachable(address: str, timeout: float = TIMEOUT_S) -> bool:
     return True
 
 
-async def wait_until_any_listens(addresses: Sequence[str], timeout: float) -> None:
-    """Wait until one of some HOST:PORT addresses accepts a TCP connection, but at most `timeout` seconds.
+async def wait_until_any_listens(addresses: Sequence[str], timeout: float) -> bool:
+    """Wait until one of some HOST:PORT addresses accepts a TCP connection. Return False after `timeout` seconds.
 
     Each address is tried again and again by itself, so one that does not respond delays no other.
     """
     attempts = [asyncio.create_task(_wait_until_listening(address)) for address in addresses]
     try:
-        await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+        return bool(done)
     finally:
         for attempt in attempts:
             attempt.cancel()

@@ -1,10 +1,10 @@
 """Report readiness and status to systemd. See sd_notify(3)."""
 
-import asyncio
 import contextlib
 import os
 import socket
 from collections.abc import Callable
+lazy import asyncio
 
 MAX_PING_INTERVAL_S = 5.0
 PINGS_PER_TIMEOUT = 3

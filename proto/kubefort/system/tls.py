@@ -1,8 +1,11 @@
 """TLS contexts for HTTPS clients."""
 
+import os
 import socket
 import ssl
 from pathlib import Path
+
+lazy from kubefort.system import syscalls
 
 
 def client_context(ca: Path | str | None = None) -> ssl.SSLContext:
@@ -17,14 +20,31 @@ def client_context(ca: Path | str | None = None) -> ssl.SSLContext:
     return context
 
 
+def load_client_certificate(context: ssl.SSLContext, certificate_pem: bytes, key_pem: bytes) -> None:
+    """Make a context present a certificate. The private key is never written to disk. Raises OSError."""
+    # The ssl module loads keys only from files, so use a file that exists only in memory.
+    descriptor = syscalls.memfd_create("tls-client")
+    try:
+        os.write(descriptor, certificate_pem.rstrip() + b"\n" + key_pem)
+        context.load_cert_chain(f"/proc/self/fd/{descriptor}")
+    finally:
+        os.close(descriptor)
+
+
+def unverified_context() -> ssl.SSLContext:
+    """Return a context that accepts any server, for the host's own components, whose certificates are self-signed."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
 def served_certificate(address: str, port: int, client: Path | None = None, timeout: float = 3.0) -> bytes | None:
     """Return a server's unverified certificate (PEM), b"" if the connection fails, or None on a timeout. This blocks.
 
     `client` is a client certificate, with its .key file next to it.
     """
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE
+    context = unverified_context()
     try:
         if client:
             context.load_cert_chain(client, client.with_suffix(".key"))

@@ -1,13 +1,41 @@
 """Cut the power of all hosts at once, and check that the cluster recovers without intervention."""
 
+import asyncio
 import time
 from datetime import UTC, datetime
+
+from kubefort_coordinator.core.clients.etcd.client import EtcdClient
 
 from tests.lab.shell import LabError
 from tests.support.cluster import checks
 from tests.support.cluster.operator import Operator
 
 WITNESS = "written-before-the-blackout"
+SNAPSHOT_COUNT = 10_000
+"""kubeadm's value of etcd's --snapshot-count."""
+WRITERS = 100
+
+
+def age_etcd(operator: Operator) -> None:
+    """Write to etcd until each member has a Raft snapshot, as it has in a cluster that is an hour old.
+
+    Before that, etcd 3.5 knows no peer at its start, so it neither compares its data nor waits for a hash.
+    """
+    first = operator.first
+    names = ("ca.crt", "healthcheck-client.crt", "healthcheck-client.key")
+    credentials = [first.read(f"/etc/kubernetes/pki/etcd/{name}").encode() for name in names]
+
+    async def write() -> None:
+        async with EtcdClient([f"https://{first.address}:2379"], *credentials, 60.0) as etcd:
+            for _ in range(SNAPSHOT_COUNT // WRITERS):
+                await asyncio.gather(*(etcd.put("/aged", b"") for _ in range(WRITERS)))
+
+    def have_snapshots() -> bool:
+        return all(host.run("sh", "-c", "ls /var/lib/etcd/member/snap/*.snap") for host in operator.control_planes)
+
+    with operator.steps.step("write until etcd has a Raft snapshot"):
+        asyncio.run(write())
+        operator.retry("each member has a Raft snapshot", have_snapshots, 60)
 
 
 def survive(operator: Operator) -> None:

@@ -48,5 +48,6 @@ import os, sys
 os.environ.pop("GRPC_VERBOSITY", None)
 sys.addaudithook(lambda event, about: event == "import" and about[0] == "grpc" and print(os.getenv("GRPC_VERBOSITY")))
 import kubefort_coordinator.main
+kubefort_coordinator.main.FEATURES
 """
     assert subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout == "NONE\n"

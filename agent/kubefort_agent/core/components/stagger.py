@@ -1,9 +1,4 @@
-"""Stagger the start of etcd on control-plane hosts that boot at the same time, for example after a power failure.
-
-A member binds its ports, asks its peers for a hash of their data (InitialCorruptCheck), and only then responds. Members
-that start within the same second wait 7 s for each peer and compare nothing. A member that finds its peers' ports
-closed or serving continues at once (etcd 3.6 logs "failed hash kv request").
-"""
+"""Start the etcd members in a fixed order if their hosts boot together. See kubefort_agent.wait_for_etcd."""
 
 from kubefort.model.hosts.spec import NodeSpec
 
@@ -12,33 +7,29 @@ from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.system.systemd import UNITS
 
-STAGGER_S = 3
 NAME = "kubefort-stagger.service"
 
+# With "-", the host also starts if the package is broken or was removed.
 _UNIT = """\
 [Unit]
 Description=Let the etcd members of other hosts start first (Kubefort)
-After={after}
+After=network.target
 Before=etcd.service kubelet.service docker.service
 
 [Service]
 Type=oneshot
-ExecStart=/bin/sleep {seconds}
+ExecStart=-/usr/sbin/kubefort-agent wait-for-etcd {own_address} {start_order}
+TimeoutStartSec=2min
 """
 
 
 def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
-    """Return a unit that delays the start of etcd on a control-plane host, at boot only.
-
-    The first host by name waits longest: it usually runs the coordinator, so it has more to start and is late anyway.
-    """
+    """Return a unit that holds back etcd on a control-plane host until the earlier members respond, at boot only."""
     start_order = list(reversed(spec.control_planes()))
-    rank = start_order.index(spec.node)
-    if rank == 0 or spec.cluster.external_etcd:
+    if start_order[0] == spec.node or spec.cluster.external_etcd:
         return ()
-    # A delay that elapses while containerd is starting would have no effect.
-    after = "network.target" if spec.cluster.component("etcd").run_mode == "systemd" else "containerd.service"
+    unit = _UNIT.format(own_address=spec.node.address, start_order=" ".join(node.address for node in start_order))
     return (
-        File(UNITS / NAME, _UNIT.format(after=after, seconds=rank * STAGGER_S).encode()),
+        File(UNITS / NAME, unit.encode()),
         Symlink(UNITS / "multi-user.target.wants" / NAME, str(UNITS / NAME)),
     )

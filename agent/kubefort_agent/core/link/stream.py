@@ -46,6 +46,8 @@ QUICK_RETRY_S = 1.0
 """The longest delay while a coordinator is expected to answer soon."""
 TIMEOUT = 30.0
 """Seconds without a coordinator before the fallback addresses are tried. Each dead address takes as long to fail."""
+BOOT_POLL_S = 3.0
+"""How often the addresses are read again while no coordinator listens after a boot."""
 LOOKUP_SPREADS = 10
 """Slows down lookups of the coordinator's address, so that a large fleet without one does not flood the API server."""
 
@@ -177,8 +179,11 @@ class CoordinatorLink:
         self._reconnect_requested = True
         self._report.changed.set()
 
-    async def run(self) -> None:
-        """Connect and reconnect until cancelled."""
+    async def run(self, is_booting: Callable[[], bool] = lambda: False) -> None:
+        """Connect and reconnect until cancelled. While the host boots, first wait until a coordinator listens."""
+        is_large_fleet = self._pace.spread_s > 0  # its workers must not all connect at once
+        if not is_large_fleet:
+            await self._wait_for_first_coordinator(is_booting)
         retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
         while True:
             started_at = time.monotonic()
@@ -187,6 +192,15 @@ class CoordinatorLink:
                 retry_delays = backoff(FIRST_RETRY_S, MAX_RETRY_S)
             await asyncio.sleep(self._reconnect_delay(next(retry_delays)))
             await self._wait_for_next_leader()
+
+    async def _wait_for_first_coordinator(self, is_booting: Callable[[], bool]) -> None:
+        """Wait with plain TCP connections, which cost far less than gRPC's."""
+        with contextlib.suppress(KubefortError, OSError):  # the first real attempt logs the error
+            while is_booting():
+                targets = await self._addresses_to_try()
+                addresses = {address for target in targets for address in target.split(",")}
+                if not addresses or await wait_until_any_listens(sorted(addresses), BOOT_POLL_S):
+                    return
 
     async def _wait_for_next_leader(self) -> None:
         """If a stream to one of several coordinators has just ended, wait until any of them listens.

@@ -10,6 +10,9 @@ from kubefort.model.hosts import reasons
 from kubefort_agent.core.resources.undo_files import UndoStep
 from kubefort_agent.system import Host
 
+WATCHED_INTERVAL_S = 45.0
+"""The `check_interval_s` of a resource whose changes the kernel reports. The next pass follows within 15 s."""
+
 
 class ResourceError(KubefortError):
     """A failure that the coordinator acts on. `reason`, from model.hosts.reasons, goes into NodeStatus.pending."""

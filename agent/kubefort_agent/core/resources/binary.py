@@ -11,7 +11,7 @@ from kubefort.system import file_status, files
 from kubefort.system.files import sha256
 from kubefort.system.paths import ARTIFACTS
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
@@ -42,6 +42,7 @@ class Binary(Resource):
     version: str
     background: bool = field(default=False, compare=False)
     late = True
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

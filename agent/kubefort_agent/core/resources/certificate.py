@@ -9,7 +9,7 @@ from typing import ClassVar
 from kubefort.kubeadm.certificates import CA_FILES, Certificate
 from kubefort.system import file_status, files
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.file import restore_step
 from kubefort_agent.core.resources.pair import check_period, stored_pair, valid_pair
 from kubefort_agent.core.resources.starts import forget_start
@@ -29,6 +29,7 @@ class CertificateFiles(Resource):
     certificate: Certificate
     algorithm: str
     expires: ClassVar[bool] = True
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

@@ -8,7 +8,7 @@ from kubefort.errors import InvalidInput, Unavailable
 from kubefort.system import file_status, files
 
 from kubefort_agent.core.resources import containerd_plan
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.binary import LINKS
 from kubefort_agent.core.resources.containerd_merge import ContainerdRequirements
 from kubefort_agent.core.resources.containerd_plan import ContainerdPlan
@@ -42,6 +42,7 @@ class ContainerdConfig(Resource):
     certs_directory: str = CERTS
     bundled_version: str | None = None
     key = "configuration containerd"
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def watched(self) -> tuple[Path, ...]:
@@ -110,6 +111,7 @@ class CrictlConfig(Resource):
 
     endpoint: str
     key = "configuration crictl"
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def watched(self) -> tuple[Path, ...]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.system import file_status, files
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RemoveDirectory
 from kubefort_agent.system import Host
@@ -18,6 +18,7 @@ class Directory(Resource):
 
     path: Path
     mode: int = 0o755
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

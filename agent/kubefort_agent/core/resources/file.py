@@ -10,7 +10,7 @@ from kubefort.model.settings.defaults import FILES_HAVE_HEADERS
 from kubefort.redaction.config_lines import redact
 from kubefort.system import file_status, files
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.starts import forget_start
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
@@ -28,6 +28,7 @@ class File(Resource):
     content: bytes
     mode: int = 0o644
     unit: str | None = None
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

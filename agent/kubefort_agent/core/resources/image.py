@@ -30,7 +30,7 @@ class Image(Resource):
 
     artifact: Artifact
     staged: bool = field(default=False, compare=False)
-    check_interval_s = 20.0
+    check_interval_s = 45.0
     late = True
 
     @property

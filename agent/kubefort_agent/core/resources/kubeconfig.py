@@ -11,7 +11,7 @@ from kubefort.errors import MALFORMED
 from kubefort.kubeadm.certificates import Certificate
 from kubefort.kubeadm.documents import kubeconfig
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.file import restore_step, write_generated
 from kubefort_agent.core.resources.pair import PemPair, check_period, stored_pair, valid_pair
 from kubefort_agent.core.resources.undo import Undo
@@ -33,6 +33,7 @@ class Kubeconfig(Resource):
     cluster_name: str
     ca: Path
     expires: ClassVar[bool] = True
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

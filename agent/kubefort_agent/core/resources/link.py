@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kubefort.system import file_status, files
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreLink
 from kubefort_agent.system import Host
@@ -20,6 +20,7 @@ class Symlink(Resource):
     path: Path
     target: str
     background: bool = field(default=False, compare=False)
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

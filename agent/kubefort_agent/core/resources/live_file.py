@@ -7,7 +7,7 @@ import signal
 from dataclasses import dataclass
 from pathlib import Path
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.file import difference, restore_step, write_generated
 from kubefort_agent.core.resources.starts import RECORDS, record_start, started_with
 from kubefort_agent.core.resources.undo import Undo
@@ -23,6 +23,7 @@ class LiveFile(Resource):
     content: bytes
     process: str
     signal: signal.Signals
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

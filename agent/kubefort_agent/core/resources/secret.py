@@ -9,7 +9,7 @@ from pathlib import Path
 from kubefort.errors import Unavailable
 from kubefort.system import file_status, files
 
-from kubefort_agent.core.resources.base import Resource
+from kubefort_agent.core.resources.base import WATCHED_INTERVAL_S, Resource
 from kubefort_agent.core.resources.file import difference, restore_step
 from kubefort_agent.core.resources.undo import Undo
 from kubefort_agent.core.resources.undo_files import RestoreFile
@@ -47,6 +47,7 @@ class Secret(Resource):
     name: str
     mode: int = 0o600
     sha256: str = ""
+    check_interval_s = WATCHED_INTERVAL_S
 
     @property
     def key(self) -> str:

@@ -95,8 +95,12 @@ class Unit(Resource):
     async def apply(self, host: Host) -> None:
         systemd = host.systemd
         if self._unit_file_differences(host):
+            is_new = not file_status.exists(host.path(self.path)) and not file_status.is_symlink(host.path(self.path))
             write_generated(host, self.path, self.content.encode(), self.mode)
-            await systemd.reload()
+            if is_new:
+                await systemd.enable(self.name)  # this reloads too
+            else:
+                await systemd.reload()
         elif await self._needs_reload(host):
             await systemd.reload()
         state = await systemd.show(self.name)

@@ -1,5 +1,7 @@
 """Run mode static-pod: a manifest that kubelet picks up (cmd/kubeadm/app/util/staticpod/utils.go)."""
 
+import functools
+import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeGuard
@@ -36,7 +38,7 @@ async def restarts(component: str, root: Path) -> int:
 
 def resources(component: Component, context: Context, replaces: tuple[str, ...]) -> tuple[Resource, ...]:
     """Return the static pod that runs the component."""
-    content = kubectl_yaml.dump(manifest(component, context))
+    content = _as_yaml(json.dumps(manifest(component, context)))
     return (
         StaticPod(
             component.name,
@@ -48,6 +50,12 @@ def resources(component: Component, context: Context, replaces: tuple[str, ...])
             adopts=context.spec.adopted,
         ),
     )
+
+
+@functools.lru_cache(maxsize=16)
+def _as_yaml(manifest_json: str) -> str:
+    """Convert a manifest. PyYAML is slow, and a host's resources name each static pod several times."""
+    return kubectl_yaml.dump(json.loads(manifest_json))
 
 
 def manifest(component: Component, context: Context) -> dict[str, object]:

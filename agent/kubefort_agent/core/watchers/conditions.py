@@ -21,6 +21,8 @@ from kubefort_agent.system.loop_thread import SharedEvent
 HEALTHY_INTERVAL_S = 10.0
 NEW_PROCESS_INTERVAL_S = 1.0
 """A rollout waits for a new process to stay healthy for a few seconds, so it must learn of an exit sooner."""
+BOOT_INTERVAL_S = 2.0
+"""While the components start after a boot. The search for each one that does not answer takes CPU time from them."""
 WAIT_S = 20.0
 """The longest that a reconcile pass waits for the probes: those under way and the new ones may both time out."""
 
@@ -56,6 +58,7 @@ class ConditionWatcher(HostWatcher):
         self._termination_logs = TerminationLogs(self._host.root)
         self._identities = ProcessIdentities(self._host.root)
         self._probes_of = scope.probes
+        self._is_booting = scope.is_booting
         self._target = _ProbeTarget(spec=None, probes=())
         self._reported_target: _ProbeTarget | None = None
         self._unhealthy_intervals = _unhealthy_intervals()
@@ -103,7 +106,9 @@ class ConditionWatcher(HostWatcher):
                 self._report.conditions(conditions)
                 self._reported_target = target
         self._probed.set()
-        if not all(condition.ok for condition in conditions):
+        if self._is_booting():
+            self.interval_s = BOOT_INTERVAL_S
+        elif not all(condition.ok for condition in conditions):
             self.interval_s = next(self._unhealthy_intervals)
         elif self._identities.has_new_process():
             self.interval_s = NEW_PROCESS_INTERVAL_S

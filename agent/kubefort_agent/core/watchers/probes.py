@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import http.client
 import os
-import ssl
 from collections.abc import Iterable
 from http import HTTPStatus
 from pathlib import Path
@@ -113,12 +112,7 @@ class ComponentProber:
         host = url.hostname or "127.0.0.1"
         if url.scheme == "http":
             return http.client.HTTPConnection(host, url.port, timeout=TIMEOUT)
-        if probe.ca:
-            context = tls.client_context(self._rooted(probe.ca))
-        else:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
+        context = tls.client_context(self._rooted(probe.ca)) if probe.ca else tls.unverified_context()
         return http.client.HTTPSConnection(host, url.port, timeout=TIMEOUT, context=context)
 
     def _rooted(self, path: Path) -> Path:

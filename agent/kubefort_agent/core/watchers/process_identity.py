@@ -10,19 +10,17 @@ from typing import NamedTuple
 import msgspec
 from kubefort.kubeadm.names import BALANCERS
 from kubefort.model.hosts.status import Condition
+from kubefort.system import startup
 
 from kubefort_agent.core.watchers.termination_log import ALIVE_S
 from kubefort_agent.system import processes
-
-_START_TIME_FIELD = 19
-"""The position of `starttime` in /proc/PID/stat, counted from the field after the name. See proc_pid_stat(5)."""
 
 
 class _KnownProcess(NamedTuple):
     """A process, its start in clock ticks since the boot, and when it was found in monotonic seconds."""
 
     pid: int
-    start_ticks: str
+    start_ticks: int
     found_at: float
 
 
@@ -52,23 +50,15 @@ class ProcessIdentities:
 
     def _process_of(self, name: str) -> _KnownProcess | None:
         known = self._known.get(name)
-        if known is not None and self._start_ticks(known.pid) == known.start_ticks:
+        if known is not None and startup.start_ticks(known.pid, self._root) == known.start_ticks:
             return known
         if self._known.pop(name, None) is not None:
             self._last_exit_at = time.monotonic()
         with contextlib.suppress(OSError):
             pids = processes.masters(name, "", self._root) if name in BALANCERS else processes.named(name, self._root)
             for pid in pids:
-                if start_ticks := self._start_ticks(pid):
+                start_ticks = startup.start_ticks(pid, self._root)  # tells it from a later process with its PID
+                if start_ticks is not None:
                     self._known[name] = _KnownProcess(pid, start_ticks, time.monotonic())
                     break
         return self._known.get(name)
-
-    def _start_ticks(self, pid: int) -> str | None:
-        """Return when a process started, which tells it from a later one with its PID, or None if it is gone."""
-        try:
-            stat = (self._root / f"proc/{pid}/stat").read_text(errors="replace")
-        except OSError:
-            return None
-        fields = stat.rpartition(")")[2].split()
-        return fields[_START_TIME_FIELD] if len(fields) > _START_TIME_FIELD else None

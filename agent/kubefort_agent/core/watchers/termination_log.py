@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Iterable
 from pathlib import Path
@@ -58,7 +59,11 @@ class TerminationLogs:
         """Return the condition with the component's log and restart count if it has exited, and otherwise unchanged."""
         name = condition.name
         now = time.monotonic()
-        has_exited = condition.failed and name in ALL and not self._has_long_running_process(name)
+        # The search for a process is costly, and changes nothing while the first read is not due.
+        awaits_first_read = name not in self._logs and now < self._next_read_at.get(name, -math.inf)
+        has_exited = (
+            condition.failed and name in ALL and (awaits_first_read or not self._has_long_running_process(name))
+        )
         if not has_exited:
             if self._may_exit_again(spec, condition):
                 return condition

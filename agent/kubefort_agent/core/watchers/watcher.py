@@ -21,13 +21,14 @@ FindingsUpdate = Iterable[Check] | None
 
 @dataclass(frozen=True)
 class Scope:
-    """What a feature may use of the agent. `clock` returns monotonic seconds."""
+    """What a feature may use of the agent. `clock` returns monotonic seconds. For `is_booting`, see BootPhase."""
 
     host: Host
     report: StatusReporter
     spec: Callable[[], NodeSpec | None]
     probes: Callable[[NodeSpec], Sequence[Probe]] = lambda _: ()
     clock: Callable[[], float] = time.monotonic
+    is_booting: Callable[[], bool] = lambda: False
 
     def require_spec(self) -> NodeSpec:
         """Return the spec. Raises Unavailable if the host has none."""
@@ -44,16 +45,34 @@ class HostWatcher(Watcher):
 
     Attributes:
         follows_changes: Whether a check is due at once when the reconciler has changed the host.
+        follows_spec: Whether a check is due at once when a new spec arrives.
+        waits_at_boot: Whether the first check waits until Kubernetes has started, because no pod needs it.
     """
 
     follows_changes: ClassVar[bool] = False
+    follows_spec: ClassVar[bool] = False
+    waits_at_boot: ClassVar[bool] = False
 
     def __init__(self, scope: Scope) -> None:
         self._host = scope.host
         self._report = scope.report
         self._spec = scope.spec
         self._clock = scope.clock
+        self._checked_spec: NodeSpec | None = None
         self.thread = LoopThread(self.name)
+
+    def is_needed(self, spec: NodeSpec) -> bool:
+        """Return whether a host with this spec has anything to watch. If not, there is one check for each spec."""
+        return True
+
+    def is_dormant(self) -> bool:
+        """Return whether the last check had a spec that does not need this watcher."""
+        return self._checked_spec is not None and not self.is_needed(self._checked_spec)
+
+    async def idle(self) -> None:
+        while self.is_dormant() and self._spec() is self._checked_spec:
+            self.due.clear()
+            await self.due.wait()
 
     async def check(self) -> FindingsUpdate:
         """Check once, and return the findings. Give other results to `report.publish`, and reset them in `forget`."""
@@ -61,6 +80,7 @@ class HostWatcher(Watcher):
 
     async def check_and_report(self) -> None:
         """Check once in the caller's thread, and put the findings into the status."""
+        self._checked_spec = self._spec()
         self._host.clear_caches()
         findings = await self.check()
         if findings is not None:

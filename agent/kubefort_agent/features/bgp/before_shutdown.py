@@ -31,6 +31,9 @@ class ShutdownWatcher(HostWatcher):
     run_dir: Path = SOCKET_PATH.parent
     _listener: asyncio.Task[None] | None = None
 
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return _announces_addresses(spec)
+
     async def check(self) -> None:
         spec = self._spec()
         if spec is None or not _announces_addresses(spec):

@@ -174,6 +174,9 @@ class BgpWatcher(HostWatcher):
         self._routes_version: object = None
         self._answered_at = 0.0
 
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return bool(_peers(spec))
+
     async def check(self) -> None:
         spec = self._spec()
         peers = _peers(spec)

@@ -25,6 +25,8 @@ from kubefort_agent.core.watchers.watcher import HostWatcher, Scope
 from kubefort_agent.features.healing import rebuildable
 from kubefort_agent.system import Host, journal, systemd
 
+INTERVAL_S = 2.0
+STEADY_INTERVAL_S = 10.0
 MAX_ATTEMPTS = 3
 """How many different contents of one file are moved aside before the kubelet has recovered."""
 
@@ -60,8 +62,9 @@ class KubeletWatcher(HostWatcher):
 
     name = "kubelet-state"
     delay_s = 2.0
-    interval_s = 2.0
+    interval_s = INTERVAL_S
     repairs = True
+    follows_changes = True
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -77,7 +80,10 @@ class KubeletWatcher(HostWatcher):
         previous_invocation = self._invocation
         # systemd gives each run of a unit a new invocation ID.
         self._invocation = systemd.invocation(UNIT, self._host.root)
-        if self._invocation and self._invocation == previous_invocation:  # the kubelet has kept running
+        has_kept_running = bool(self._invocation) and self._invocation == previous_invocation
+        is_steady = has_kept_running and self._clock() - self._running_since >= ALIVE_S
+        self.interval_s = STEADY_INTERVAL_S if is_steady else INTERVAL_S
+        if has_kept_running:
             await self._note_recovery()
             return
         self._running_since = self._clock()

@@ -5,6 +5,7 @@ import os
 import signal
 
 from kubefort.model.hosts import reasons
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network.policies import TABLE
 from kubefort.system import files
 
@@ -26,8 +27,12 @@ class PolicyEnforcerWatcher(HostWatcher):
     interval_s = 5.0
     repairs = True
 
+    _may_have_table = True
     _lacked_rules = False
     _restarted_at: float | None = None
+
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return spec.cluster.network_policies == "enforced" or self._may_have_table
 
     async def check(self) -> None:
         """Check once. Raises KubefortError or OSError."""
@@ -35,7 +40,9 @@ class PolicyEnforcerWatcher(HostWatcher):
         if spec is None or not spec.reaches("node") or is_paused(spec):
             return
         is_recorded = read_record(self._host, _RECORD) is not None
-        if spec.cluster.network_policies == "enforced":
+        is_enforced = spec.cluster.network_policies == "enforced"
+        self._may_have_table = is_enforced or is_recorded
+        if is_enforced:
             if not is_recorded:
                 write_record(self._host, _RECORD, "enforced")
             self._restart_if_rules_are_lost()

@@ -12,6 +12,7 @@ from kubefort.errors import KubefortError, describe
 from kubefort.model.hosts.spec import Artifact, NodeSpec
 from kubefort.model.hosts.status import Check
 from kubefort.model.text import quoted
+from kubefort.system import startup
 from kubefort.system.retry import within
 
 from kubefort_agent.core.reconcile.report import is_paused
@@ -29,6 +30,8 @@ MAX_STUCK = 5
 """How many of the newest such pods are followed, in addition to the oldest one."""
 BRIEF_S = 1.0
 """How long any other symptom must last."""
+NEW_SANDBOX_S = 30.0
+"""For how long the start of a sandbox vouches for its image."""
 MAX_FINDINGS = 10
 TURN_S = 60.0
 """How long one check may scan images, and how long it may verify them. The next check continues."""
@@ -71,6 +74,9 @@ class DockerWatcher(HostWatcher):
     interval_s = 5.0
     deadline_s = 600.0
     repairs = True
+
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return bool(docker_state(spec.running).containers)
 
     async def check(self) -> FindingsUpdate:
         host = self._host
@@ -119,6 +125,8 @@ class ContainerdWatcher(HostWatcher):
         self._skipped: dict[str, str] = {}
         # The IDs of the running containers that containerd had no record of at the last check.
         self._unknown_containers: set[str] = set()
+        self._newest_sandbox: str | None = None
+        self._newest_sandbox_seen_at = 0.0
 
     async def check(self) -> FindingsUpdate:
         """Report damage to containerd's databases that the agent may not repair, or else verify and repair images.
@@ -166,7 +174,8 @@ class ContainerdWatcher(HostWatcher):
             await self._check_images(store, spec)
         unhandled_symptoms = self._first_seen.keys() - self._handled
         has_work_left = self._unknown_containers or self._queue or self._unscanned or unhandled_symptoms
-        if not has_work_left:
+        has_just_booted = startup.seconds_left(host.root) > 0  # some symptoms do not count yet
+        if not has_work_left and not has_just_booted:
             self._idle_token = store.token  # lets `check` skip its work until containerd's data changes
 
     def _check_unknown_containers(self, store: ContainerdStore) -> tuple[Check, ...]:
@@ -279,22 +288,39 @@ class ContainerdWatcher(HostWatcher):
         pause_s = min(2 * earlier.pause_s, MAX_RETRY_S) if earlier else RETRY_S
         self._failed_repairs[image] = _FailedRepair(finding, pause_s, retry_at=self._clock() + pause_s)
 
+    def _has_sandbox_just_started(self, store: ContainerdStore, running: set[str]) -> bool:
+        """Return whether the newest sandbox runs, and was first seen within NEW_SANDBOX_S."""
+        sandbox_ids = [container.id for container in store.containers if container.kind == "sandbox"]
+        if not sandbox_ids or sandbox_ids[-1] not in running:
+            return False
+        if sandbox_ids[-1] != self._newest_sandbox:
+            self._newest_sandbox = sandbox_ids[-1]
+            self._newest_sandbox_seen_at = self._clock()
+        return self._clock() - self._newest_sandbox_seen_at < NEW_SANDBOX_S
+
     def _symptoms(self, store: ContainerdStore, spec: NodeSpec) -> Iterator[_Symptom]:
         """Yield the current signs of trouble, once for each image that may cause them."""
         running = {container.id for container in store.containers if store.is_running(container.id)}
         # With the minute in its ID, a symptom that lasts is followed up once a minute.
         minute = self._clock() // 60
 
-        # A sandbox that cannot start leaves no record. Its image is tiny, so that is always a suspect.
-        pause_artifacts = [artifact for artifact in spec.running.artifacts if artifact.name == "pause"]
-        for image in _bundled_images(store, pause_artifacts):
-            yield _Symptom(f"{minute}", image, BRIEF_S)
+        # After a power loss, every container has failed. That shows nothing until the kubelet has tried the pod again.
+        has_just_booted = startup.seconds_left(self._host.root) > 0
+
+        # A sandbox that cannot start leaves no record. Its image is tiny, so that is a suspect unless it has just run.
+        has_kubelet = spec.reaches("etcd" if spec.is_control_plane else "node")
+        if has_kubelet and not self._has_sandbox_just_started(store, running):
+            pause_artifacts = [artifact for artifact in spec.running.artifacts if artifact.name == "pause"]
+            for image in _bundled_images(store, pause_artifacts):
+                yield _Symptom(f"{minute}", image, BRIEF_S)
 
         # The newest container of each pod in which only the sandbox runs.
         stuck: list[StoredContainer] = []
         for containers in _containers_by_pod(store):
             newest = containers[-1]
             running_kinds = {container.kind for container in containers if container.id in running}
+            if has_just_booted and not running_kinds:
+                continue
             has_ended = newest.kind == "container" and newest.id not in running  # the other kind is "sandbox"
             has_failed = has_ended and cri.has_failed(self._host.root, newest.id)
             ended_in_running_pod = has_ended and bool(running_kinds)

@@ -40,6 +40,7 @@ class _CertificateOnDisk(NamedTuple):
 
 class CertificateWatcher(HostWatcher):
     name = "certificates"
+    waits_at_boot = True
     interval_s = INTERVAL_S
     follows_changes = True
 

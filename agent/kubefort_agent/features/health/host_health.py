@@ -47,6 +47,7 @@ class HealthWatcher(HostWatcher):
     """Keeps the result of the newest check, periodic or requested, in the status. Only a change is sent at once."""
 
     name = "health"
+    waits_at_boot = True
     interval_s = RETRY_S
 
     def __init__(self, scope: Scope) -> None:

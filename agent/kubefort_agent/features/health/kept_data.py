@@ -51,6 +51,7 @@ class KeptDataWatcher(HostWatcher):
     """Reports large data that only the operator deletes, and deletes the temporary files of killed processes."""
 
     name = "kept-data"
+    waits_at_boot = True
     interval_s = 300.0
     repairs = True
 

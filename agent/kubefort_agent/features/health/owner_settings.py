@@ -6,8 +6,9 @@ from kubefort_agent.features.preflight.in_force import REPEATED
 
 class SettingsWatcher(HostWatcher):
     name = "host-settings"
+    waits_at_boot = True
     delay_s = 30.0
-    interval_s = 30.0
+    interval_s = 60.0
 
     async def check(self) -> None:
         """Run and report each check separately, so that an exception in one does not hide the others.

@@ -9,6 +9,10 @@ from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher
 from kubefort_agent.system.fingerprint import fingerprint
 from kubefort_agent.system.runtimes import installations
 
+INTERVAL_S = 60.0
+JOINING_INTERVAL_S = 10.0
+"""Before a host has joined, its owner may be installing what a preflight check has asked for."""
+
 
 class RuntimeWatcher(HostWatcher):
     """Publishes the versions of the host's own containerd and runc, and of the bundle's. "" stands for none.
@@ -17,7 +21,9 @@ class RuntimeWatcher(HostWatcher):
     """
 
     name = "runtime-versions"
-    interval_s = 10.0
+    interval_s = JOINING_INTERVAL_S
+    follows_changes = True
+    follows_spec = True
 
     _host_fingerprint: object = None
     _host_version = ""
@@ -31,6 +37,7 @@ class RuntimeWatcher(HostWatcher):
             self._host_fingerprint = current_fingerprint
 
         spec = self._spec()
+        self.interval_s = INTERVAL_S if spec is not None and spec.reaches("node") else JOINING_INTERVAL_S
         installed = installations.installed(self._host.root)
         bundled_versions: dict[Part, str] = {}
         if spec is not None:

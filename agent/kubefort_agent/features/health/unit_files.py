@@ -1,6 +1,7 @@
 """Report a unit that fails while it has a unit file or a drop-in from `files`."""
 
 from kubefort import findings
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.settings.host_files import unit_of
 
 from kubefort_agent.core.watchers.watcher import FindingsUpdate, HostWatcher, Scope
@@ -15,6 +16,9 @@ class UnitFileWatcher(HostWatcher):
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
         self._failing_units: set[str] = set()
+
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return any(unit_of(file.path) for file in spec.cluster.files)
 
     async def check(self) -> FindingsUpdate:
         spec = self._spec()

@@ -94,6 +94,9 @@ class ServiceAddressWatcher(HostWatcher):
         self._settings: ServiceLoadBalancer | None = None
         self._networks_due_at = 0.0
 
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return spec.cluster.service_load_balancer is not None or holds_service_addresses(spec)
+
     def forget(self) -> None:
         self._report.publish(service_addresses=None)
 

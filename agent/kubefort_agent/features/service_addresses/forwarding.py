@@ -141,6 +141,9 @@ class ForwardingWatcher(HostWatcher):
         self._questions: dict[int, asyncio.Task[bool | None]] = {}
         self._connections = asyncio.Semaphore(_MAX_CONNECTIONS)
 
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return holds_service_addresses(spec)
+
     async def check(self) -> None:
         spec = self._spec()
         if spec is None or not holds_service_addresses(spec):

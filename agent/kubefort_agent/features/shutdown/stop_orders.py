@@ -27,6 +27,7 @@ class StopOrderWatcher(HostWatcher):
     """Asks containerd and the API server only after containers have started or ended."""
 
     name = "stop-orders"
+    waits_at_boot = True
     interval_s = 10.0
     _last_token: object = None
 

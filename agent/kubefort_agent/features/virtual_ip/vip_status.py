@@ -6,6 +6,7 @@ from typing import Literal
 
 import msgspec
 from kubefort.kubeadm.run_modes import VIP
+from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.network.vip import VipEvent
 
 from kubefort_agent.core.reconcile.grace import GracePeriods
@@ -14,6 +15,9 @@ from kubefort_agent.vip import client
 
 INTERVAL_S = 2.0
 MOVING_INTERVAL_S = 0.5
+QUIET_INTERVAL_S = 10.0
+"""Once a healthy status has stayed the same for QUIET_AFTER_S. The agent checks at once if an address comes or goes."""
+QUIET_AFTER_S = 30.0
 
 _STATES = ("Initialize", "Backup", "Active")
 # A change in these fields is reported at once. Counters wait for the next periodic status.
@@ -51,6 +55,8 @@ class VipWatcher(HostWatcher):
     name = "virtual-ip"
     interval_s = INTERVAL_S
     deadline_s = 30.0
+    follows_changes = True
+    follows_spec = True
 
     def __init__(self, scope: Scope) -> None:
         super().__init__(scope)
@@ -59,6 +65,11 @@ class VipWatcher(HostWatcher):
         # None until the first status has been read.
         self._seen_events: tuple[VipEvent, ...] | None = None
         self._is_holder = False
+        self._changed_at = self._clock()
+        self._previous_spec: NodeSpec | None = None
+
+    def is_needed(self, spec: NodeSpec) -> bool:
+        return spec.holds_vips
 
     def forget(self) -> None:
         spec = self._spec()
@@ -81,9 +92,18 @@ class VipWatcher(HostWatcher):
         self._report.publish(vip=status, vip_unknown=False, urgent=False)
         self._report_events(status, spec.vips[0].address.partition("/")[0])
         significant = tuple(status.get(name) for name in _SIGNIFICANT)
-        if significant != self._reported_fields:
+        has_changed = significant != self._reported_fields
+        if has_changed:
             self._reported_fields = significant
             self._report.changed.set()
+
+        are_components_healthy = all(condition.ok for condition in self._report.last_conditions)
+        if has_changed or not status or not are_components_healthy or spec is not self._previous_spec:
+            self._changed_at = self._clock()
+        self._previous_spec = spec
+        # With BGP, no address shows a change.
+        if spec.runs_vrrp and not is_moving and self._clock() - self._changed_at >= QUIET_AFTER_S:
+            self.interval_s = QUIET_INTERVAL_S
 
     def _report_events(self, status: Mapping[str, object], address: str) -> None:
         """Report the events in kubefort-vip's status that have not been seen yet."""

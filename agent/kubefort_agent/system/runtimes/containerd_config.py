@@ -1,6 +1,8 @@
 """Read containerd's configuration as containerd does: its command line, its main file and the imported files."""
 
 import contextlib
+import copy
+import functools
 import glob
 import os
 import re
@@ -275,9 +277,15 @@ def load(root: Path, main: str, text_of: Callable[[str], bytes | None], version:
             continue
         if len(documents) == MAX_FILES:
             raise InvalidInput(f"{main} imports more than {MAX_FILES} files", f"correct `imports` in {main}")
-        documents[path] = ContainerdConfigFile(path, TOML.parse(text_of(path) or b"", path))
+        documents[path] = ContainerdConfigFile(path, copy.deepcopy(_parse(text_of(path) or b"", path)))
         pending += _imports(root, documents[path], default=main_default if path == main else [])
     return list(documents.values())
+
+
+@functools.lru_cache(maxsize=16)
+def _parse(text: bytes, path: str) -> Data:
+    """Parse a file, which many checks read again and again. Do not change the result. Raises InvalidInput."""
+    return TOML.parse(text, path)
 
 
 def _imports(root: Path, document: ContainerdConfigFile, default: list[str]) -> Iterator[str]:
@@ -303,7 +311,7 @@ def last_valid(root: Path, main: str, version: str) -> list[ContainerdConfigFile
     def text_of(path: str) -> bytes | None:
         with contextlib.suppress(InvalidInput, OSError):
             if (text := read(root, path)) is not None:
-                TOML.parse(text, path)  # raises InvalidInput
+                _parse(text, path)  # raises InvalidInput
                 return text
         record = Edits(root, "containerd", TOML).records.get(path)
         return record.written if record else None

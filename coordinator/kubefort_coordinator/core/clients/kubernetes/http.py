@@ -5,14 +5,13 @@ virtual IP, so a failover leaves none that leads to the wrong server.
 """
 
 import functools
-import os
 import socket
 import ssl
 from collections.abc import AsyncGenerator
 
 import httpx
 from kubefort.errors import TimedOut, Unavailable
-from kubefort.system import syscalls, tls
+from kubefort.system import tls
 from kubefort.system.http import Exchange
 from kubefort.system.http import Response as Response
 from kubefort.system.http import TooLarge as TooLarge
@@ -36,19 +35,10 @@ _HEADERS = {"Accept": "application/json", "Accept-Encoding": "identity", "User-A
 
 @functools.lru_cache(maxsize=2)  # building one takes longer than a request
 def client_context(ca_pem: bytes, certificate_pem: bytes, key_pem: bytes) -> ssl.SSLContext:
-    """Build a TLS context that trusts only this CA and presents this client certificate.
-
-    The private key is never written to disk.
-    """
+    """Build a TLS context that trusts only this CA and presents this client certificate."""
     context = tls.client_context(ca_pem.decode())
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    # The ssl module loads keys only from files, so use a file that exists only in memory.
-    descriptor = syscalls.memfd_create("kubernetes-client")
-    try:
-        os.write(descriptor, certificate_pem.rstrip() + b"\n" + key_pem)
-        context.load_cert_chain(f"/proc/self/fd/{descriptor}")
-    finally:
-        os.close(descriptor)
+    tls.load_client_certificate(context, certificate_pem, key_pem)
     return context
 
 

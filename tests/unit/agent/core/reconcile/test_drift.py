@@ -1,5 +1,6 @@
 """Real resources repair each kind of drift within their deadline and report the diff."""
 
+import contextlib
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
@@ -201,20 +202,22 @@ async def test_drift_is_repaired_in_time_and_reported(
     if case.name == "removed image":
         place(RECORDS, "one image")
     life = Life(ready, Wanted(*case.resources))
-    assert await life.cycle(SPEC)
-    life.report.events.clear()
-    done = case.tamper(ready, systemctl)
-    if done is not None:
-        await done
-    passed = case.seconds
-    assert await life.cycle()
-    diffs = {event.message.removesuffix(": restored"): "\n".join(event.diff) for event in life.report.events}
-    assert {key: diff.replace(str(ready.root), "") for key, diff in diffs.items()} == case.diffs
-    assert {event.reason for event in life.report.events} == {"DriftRepaired"}
-    life.report.events.clear()
-    passed = 2 * case.seconds
-    assert await life.cycle()
-    assert life.events() == []
+    with contextlib.closing(life.reconciler._drift) as drift:
+        drift.listen()
+        assert await life.cycle(SPEC)
+        life.report.events.clear()
+        done = case.tamper(ready, systemctl)
+        if done is not None:
+            await done
+        passed = case.seconds
+        assert await life.cycle()
+        diffs = {event.message.partition(": restored")[0]: "\n".join(event.diff) for event in life.report.events}
+        assert {key: diff.replace(str(ready.root), "") for key, diff in diffs.items()} == case.diffs
+        assert {event.reason for event in life.report.events} == {"DriftRepaired"}
+        life.report.events.clear()
+        passed = 2 * case.seconds
+        assert await life.cycle()
+        assert life.events() == []
 
 
 async def test_repair_is_reported_if_its_resource_settles_later(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
