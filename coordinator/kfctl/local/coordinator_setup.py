@@ -35,16 +35,25 @@ async def coordinator(address: str, config: Path, *, moved: bool = False) -> Ope
     """
     if is_replica():
         return await _operator_of_replica(config)
+    saved = _saved_operator(config)
+    if saved is None:
+        operator = await _create_operator(address)  # this sets up the coordinator too
+        credentials.save(config, operator)
+        await _start(address)
+        return operator
     setup_output = await _setup(address)
     ca_cert_hash = setup_output.strip().rpartition("\n")[2]  # the last line
-    await this_host.start_service(UNIT)
-    await this_host.wait_for_port(address, paths.FLEET_PORT, _START_TIMEOUT_S, "the coordinator", UNIT)
-    saved = _saved_operator(config)
-    if saved is not None and _fits(saved, address, ca_cert_hash, moved=moved) and await _is_accepted(saved):
+    await _start(address)
+    if _fits(saved, address, ca_cert_hash, moved=moved) and await _is_accepted(saved):
         return saved
     operator = await _create_operator(address)
     credentials.save(config, operator)
     return operator
+
+
+async def _start(address: str) -> None:
+    await this_host.start_service(UNIT)
+    await this_host.wait_for_port(address, paths.FLEET_PORT, _START_TIMEOUT_S, "the coordinator", UNIT)
 
 
 def _fits(operator: Operator, address: str, ca_cert_hash: str, *, moved: bool) -> bool:

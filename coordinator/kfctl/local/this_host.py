@@ -250,7 +250,9 @@ async def facts(address: str) -> Facts:
 async def start_service(unit: str, *, restart: bool = False) -> None:
     """Enable and start a systemd service. With `restart`, restart it if it is already running."""
     try:
-        await run("systemctl", "enable", unit, timeout=60)
+        state = await run("systemctl", "is-enabled", unit, check=False, timeout=60)
+        if state.stdout.strip() != "enabled":  # the package has usually done it, and it reloads all units
+            await run("systemctl", "enable", unit, timeout=60)
         await run("systemctl", "restart" if restart else "start", unit, timeout=120)
     except CommandFailed as error:
         raise KubefortError(f"cannot start {unit}: {error.message}", f"run `journalctl -u {unit} -n 50`") from error

@@ -246,11 +246,11 @@ class _InitRun:
 
     async def _print_result(self, bootstrap: OperationState) -> None:
         """Print the warnings about the new cluster, and a new join command for each role."""
-        for finding in (await self.client.overview(NO_HOSTS)).advice:
+        overview = await self.client.overview(NO_HOSTS)
+        for finding in overview.advice:
             if finding.reason in findings.OUTDATED_RUNTIMES:
                 self.report.note(f"warning: {finding.message}; {finding.detail}")
         commands = {role: await self._join_command(role) for role in (CONTROL_PLANE, WORKER)}
-        overview = await self.client.overview(NO_HOSTS)
         if _lacks_workload_host(overview):
             self.report.note(f"warning: {NO_WORKLOAD_HOST}")
         pending_addons = ", ".join(addon.name for addon in overview.addons if addon.pending)

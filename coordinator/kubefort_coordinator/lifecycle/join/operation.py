@@ -34,7 +34,7 @@ def phases(arguments: JoinArguments, coordinator: Coordinator) -> tuple[Phase, .
         if needs_etcd_member:
             sequence.append(JoinEtcd(host))
         sequence.append(StartControlPlane(host))
-    sequence.append(StartNodes(hosts=(host,)))
+    sequence.append(StartNodes(hosts=(host,), early=True))
     sequence.append(RegisterNodes(hosts=(host,)))
     if is_control_plane:
         # This is a repair, because the host may replace a lost one.
