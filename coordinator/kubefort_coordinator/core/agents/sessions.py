@@ -91,8 +91,9 @@ class AgentSession:
 
 
 def _stable_fields(status: NodeStatus) -> NodeStatus:
-    """Return the status without the fields that change in every report."""
-    return msgspec.structs.replace(status, facts=msgspec.structs.replace(status.facts, time=0.0), vip={}, busy=False)
+    """Return the status without the fields that change in most reports."""
+    facts = msgspec.structs.replace(status.facts, time=0.0)
+    return msgspec.structs.replace(status, facts=facts, vip={}, busy=False, etcd_free_mib=None)
 
 
 def _describe_unconverged(name: str, status: NodeStatus) -> str:

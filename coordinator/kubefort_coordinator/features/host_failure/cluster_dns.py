@@ -95,6 +95,7 @@ class ClusterDns(Controller):
         try:
             self._is_moving = await self.step()
         finally:
+            self.interval_s = POLL_S if self._is_moving else BUSY_S
             extra_pause_s = len(coordinator.records.hosts()) / HOSTS_PER_S
             # A start in the future extends the pause.
             self._pause_began_at = coordinator.monotonic() + extra_pause_s

@@ -85,8 +85,12 @@ class DeadHosts(Controller):
         self._vanished: set[str] = set()
         # Silent host that was found dead → the renewTime that its lease had then.
         self._dead: dict[str, str | None] = {}
+        # All watched hosts if none was silent at the last check, and otherwise empty.
+        self._answering: list[str] = []
+        self._seen_change_count = -1
 
     async def check(self) -> None:
+        self._seen_change_count = self._coordinator.changed.count
         hosts = self._watched_hosts()
         now = self._coordinator.monotonic()
         silent = self._update_silent_hosts(hosts)
@@ -96,7 +100,16 @@ class DeadHosts(Controller):
             if self._examine_at[host.name] <= now and len(self.tasks) < AT_ONCE:
                 self.start(host.name, partial(self._examine_and_reschedule, host))
         self.keep_only(self._examine_at)
+        self._answering = [] if silent else [host.name for host in hosts]
         self.interval_s = max(POLL_S, POLL_S_PER_HOST * len(hosts)) if hosts else IDLE_S
+
+    async def idle(self) -> None:
+        """Ask only the kernel while all hosts answer and nothing changes, which costs a fraction of a check."""
+        coordinator = self._coordinator
+        while self._answering and coordinator.changed.count == self._seen_change_count:
+            if not all(coordinator.sessions.answers(name) for name in self._answering):
+                return
+            await asyncio.sleep(self.interval_s * self._supervisor.time_scale)
 
     def _watched_hosts(self) -> list[HostRecord]:
         """Return all members, or none if the feature is off or a host could not have enough witnesses."""

@@ -124,6 +124,11 @@ class Readings(Controller):
             if len(self.tasks) < AT_ONCE:
                 self.start(host.name, partial(switch.read, self._coordinator, host))
 
+    async def idle(self) -> None:
+        coordinator = self._coordinator
+        if all(host.bmc is None for host in coordinator.records.hosts()) and not self._reported_keys:
+            await coordinator.changed.wait(coordinator.changed.count)
+
 
 class BmcCheck:
     """Checks for `kfctl doctor` that BMCs answer, and belong to their hosts."""

@@ -97,9 +97,11 @@ class DaemonPodsAfterBoot(Controller):
     def __init__(self, coordinator: Coordinator, runner: Runner) -> None:
         super().__init__(coordinator, runner)
         self._boots: dict[str, _SeenBoot] = {}
+        self._seen_change_count = -1
         self._failing_namespaces: set[str] = set()  # where a deletion has failed, for as long as any host is due
 
     async def check(self) -> None:
+        self._seen_change_count = self._coordinator.changed.count
         record = self._coordinator.records.cluster()
         if record is None or not record.bootstrapped or record.unconfirmed:
             return
@@ -117,6 +119,10 @@ class DaemonPodsAfterBoot(Controller):
         if not may_have_more_pods:
             for host in hosts - hosts_to_retry:
                 self._boots[host].is_handled = True
+
+    async def idle(self) -> None:
+        if all(boot.is_handled for boot in self._boots.values()):
+            await self._coordinator.changed.wait(self._seen_change_count)
 
     def _follow_boots(self) -> None:
         """Note each boot that an agent reports for the first time, and forget the hosts that were removed."""

@@ -124,13 +124,13 @@ class EtcdStore(SqliteStore):
         """The head up to which the log has been applied to the local file."""
         return _decode_head(self.get(HEAD, self._keys.prefix))
 
-    def catch_up(self) -> Head:
-        """Apply new log entries and return the head. Blocks.
+    def catch_up(self, stored_head: bytes | None = None) -> Head:
+        """Apply new log entries and return the head. Blocks. `stored_head` is the value of HEAD, if it was just read.
 
         Raises Unavailable, or KubefortError if etcd has lost entries.
         Raises Refused, and leaves the file as it is, if a newer coordinator has migrated the store.
         """
-        head = _decode_head(self._keys.get(HEAD))
+        head = _decode_head(self._keys.get(HEAD) if stored_head is None else stored_head)
         applied = self.applied_index
         if head == applied or head.successor:
             return head

@@ -62,6 +62,13 @@ class Keyspace:
         response = self._call(lambda channel: KVStub(channel).Range(request, timeout=TIMEOUT_S))
         return response.kvs[0].value if response.kvs else ABSENT
 
+    def get_range(self, keys: KeyRange) -> dict[str, bytes]:
+        """Return the names and values of the keys in a range, with one request."""
+        first, end = map(self._key, keys)
+        request = rpc.RangeRequest(key=first, range_end=end, serializable=self.serializable)
+        response = self._call(lambda channel: KVStub(channel).Range(request, timeout=TIMEOUT_S))
+        return {entry.key.decode().removeprefix(self.prefix): entry.value for entry in response.kvs}
+
     def write(
         self,
         only_if: Mapping[str, bytes],

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from kubefort.errors import KubefortError, Refused, Unavailable, describe
 from kubefort.kubeadm.addresses import host_port
+from kubefort.model.document import encode
 from kubefort.model.hosts import coordinators
 from kubefort.model.hosts.coordinators import Coordinators
 from kubefort.model.settings import host_files
@@ -35,7 +36,7 @@ from kubefort_coordinator.lifecycle.backups.records import SNAPSHOT_SUFFIX, SNAP
 from kubefort_coordinator.lifecycle.bundle_retention.pruning import prune_follower
 from kubefort_coordinator.lifecycle.hosts.stored_files import in_use
 from kubefort_coordinator.lifecycle.replication.election import LEADER, campaign
-from kubefort_coordinator.lifecycle.replication.etcd_store import PREFIX, EtcdStore, Head
+from kubefort_coordinator.lifecycle.replication.etcd_store import HEAD, PREFIX, EtcdStore, Head
 from kubefort_coordinator.lifecycle.replication.keyspace import ABSENT, EtcdAccess, KeyRange, Keyspace
 
 LOG = log.get("replica")
@@ -46,6 +47,8 @@ NOTE = "no-space"
 CAMPAIGN_DELAY_S = 4.0
 """Seconds for which a coordinator that is less suited to lead lets the others campaign first."""
 CLEANUP_INTERVAL_S = 30.0
+_HEAD_AND_LEADER = KeyRange(HEAD, f"{LEADER}\0")
+"""No other key sorts between them."""
 _HOST_FILES = f"secrets/{host_files.SECRET_PREFIX}"
 _DELETABLE = ("secrets/vip-key-", f"secrets/{SERVICE_KEY}", _HOST_FILES)
 """The prefixes of the files whose deletion is replicated. Any other key that one host loses stays on the others."""
@@ -103,8 +106,9 @@ class Replica:
         also writes the replicated key files to disk.
         """
         self.sees_leader = False  # also if catching up raises
-        head = self._catch_up()
-        self.sees_leader = bool(self._keys.get(LEADER))
+        stored = self._keys.get_range(_HEAD_AND_LEADER)
+        head = self._catch_up(stored.get(HEAD, ABSENT))
+        self.sees_leader = LEADER in stored
 
         is_log_empty = head.last == 0
         is_log_usable = not head.successor and (not is_log_empty or self._may_start_log())
@@ -131,19 +135,21 @@ class Replica:
             self._delete_unused_files_if_due()
         return False
 
-    def _catch_up(self) -> Head:
+    def _catch_up(self, stored_head: bytes | None = None) -> Head:
         """Apply the new log entries, and delete the files of the snapshots that they delete. Return the head.
 
         This host has such files from its terms as the leader. A file that merely has no record stays: the state may
         be from a backup that is older than the snapshot.
         """
+        if stored_head == encode(self.store.applied_index):
+            return self.store.applied_index
         # The first entries of an epoch replace all records, which says nothing about the snapshots.
         follows_this_log = self.store.applied_index.last > 0
         recorded_files = []
         if follows_this_log and not migrations.is_outdated(self.store):
             snapshot_files = self._directory.glob(f"snapshots/*{SNAPSHOT_SUFFIX}")
             recorded_files = [file for file in snapshot_files if self._is_recorded(file)]
-        head = self.store.catch_up()
+        head = self.store.catch_up(stored_head)
         for file in recorded_files:
             if not self._is_recorded(file):
                 with contextlib.suppress(OSError):  # a leftover must not keep this coordinator from leading
