@@ -129,12 +129,16 @@ BENCHMARKS = (
         "blackout",
         (
             Row("From power-on until the API is ready", Figure("ours", " s"), Figure("peer", " s")),
+            Row("The same, in the worst round", Figure("worst", " s"), Figure("peer_worst", " s")),
+            Row("The same hosts' API with nothing of Kubefort running", Figure("floor", " s")),
             Row(
                 "From power-on until a pod reads from PostgreSQL",
                 Figure("app_ours", " s"),
                 Figure("app_peer", " s"),
                 readme="Time from power-on of three hosts until a pod reads PostgreSQL",
             ),
+            Row("The same, in the worst round", Figure("app_worst", " s"), Figure("app_peer_worst", " s")),
+            Row("The same hosts' pod with nothing of Kubefort running", Figure("app_floor", " s")),
         ),
     ),
     Benchmark(

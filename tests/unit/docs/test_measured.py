@@ -30,12 +30,14 @@ def recorded(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
     bootstrapped = {"ours": 61.0, "cpu_s": 110.0, "without_probe_s": 60.0, "floor_s": 30.0}
     back_s = {4: {"api_server": 6.0, "pod": 9.0}}
     usage = {"cp1": 85.0, "w1": 65.0}
+    recoveries = {"static-pod": [blackout.Recovery(26.0, 40.0)], "systemd": [blackout.Recovery(20.0, 30.0)]}
+    floors = {"static-pod": [blackout.Recovery(22.0, 45.0)], "systemd": [blackout.Recovery(15.0, 35.0)]}
     fakes: list[tuple[object, str, Any]] = [
         (upgrade, "ours", lambda _: upgrade.Result(200.0, 1, {"api": 1000, "dns": 500}, {"api": 0, "dns": 2}, 0, 0, 2)),
         (upgrade, "peer", lambda: upgrade.Result(600.0, 1, {"api": 9000}, {"api": 1200}, 0, 0, 2)),
         (dead_host, "measure_kubefort", lambda: dead_host.Measured(losses(8.0, 31.0), {"fault": 0}, back_s)),
         (dead_host, "measure_kubeadm", lambda: losses(50.0, 70.0)),
-        (blackout, "measure_kubefort", lambda _: {"static-pod": [blackout.Recovery(26.0, 40.0)]}),
+        (blackout, "measure_kubefort", lambda _: (recoveries, floors)),
         (blackout, "measure_kubeadm", lambda _: [blackout.Recovery(25.0, 60.0)]),
         (bootstrap, "measure_kubefort", lambda: (bootstrapped, {})),
         (bootstrap, "measure_kubeadm", lambda: {"peer": 71.0, "peer_cpu_s": 80.0}),
@@ -70,7 +72,7 @@ def test_each_row_has_its_figures(recorded: Recorded) -> None:
     assert tables == {
         "upgrade": ["200.0 s / 600.0 s", "2 of 1,500 / 1,200 of 9,000"],
         "dead-host": ["8.0 s / 50.0 s", "31.0 s / 70.0 s", "18.0 s / 60.0 s", "41.0 s / 80.0 s", "11.0 s", "0"],
-        "blackout": ["26.0 s / 25.0 s", "40.0 s / 60.0 s"],
+        "blackout": ["26.0 s / 25.0 s", "26.0 s / 25.0 s", "22.0 s", "40.0 s / 60.0 s", "40.0 s / 60.0 s", "45.0 s"],
         "bootstrap": ["61.0 s / 71.0 s", "110.0 s / 80.0 s"],
         "idle": ["85.0 MB", "85.0 MB", "0.0%", "0.0%"],
         "busy": ["25.0 min", "no result", "0", "0", "0", "1"],
