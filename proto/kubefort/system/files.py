@@ -6,11 +6,11 @@ import os
 import re
 import stat
 import sys
+import tempfile  # not lazily: a process that has dropped its privileges may be unable to import it
 from pathlib import Path
 from typing import Any
 lazy import hashlib
 lazy import json
-lazy import tempfile
 
 from kubefort.system import file_status
 
