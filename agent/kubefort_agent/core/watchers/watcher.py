@@ -58,7 +58,7 @@ class HostWatcher(Watcher):
         self._report = scope.report
         self._spec = scope.spec
         self._clock = scope.clock
-        self._checked_spec: NodeSpec | None = None
+        self._spec_without_work: NodeSpec | None = None
         self.thread = LoopThread(self.name)
 
     def is_needed(self, spec: NodeSpec) -> bool:
@@ -67,10 +67,10 @@ class HostWatcher(Watcher):
 
     def is_dormant(self) -> bool:
         """Return whether the last check had a spec that does not need this watcher."""
-        return self._checked_spec is not None and not self.is_needed(self._checked_spec)
+        return self._spec_without_work is not None
 
     async def idle(self) -> None:
-        while self.is_dormant() and self._spec() is self._checked_spec:
+        while self.is_dormant() and self._spec() is self._spec_without_work:
             self.due.clear()
             await self.due.wait()
 
@@ -80,7 +80,9 @@ class HostWatcher(Watcher):
 
     async def check_and_report(self) -> None:
         """Check once in the caller's thread, and put the findings into the status."""
-        self._checked_spec = self._spec()
+        spec = self._spec()
+        # This is asked here, because an error in `idle` would end the agent.
+        self._spec_without_work = None if spec is None or self.is_needed(spec) else spec
         self._host.clear_caches()
         findings = await self.check()
         if findings is not None:

@@ -57,6 +57,7 @@ async def test_drift_is_repaired_and_doctor_names_the_watcher(
         return status is not None and any(each.parameter == kind.name for each in status.warnings)
 
     monkeypatch.setattr("kubefort.system.supervisor.FIRST_RETRY_S", 0.001)
+    monkeypatch.setattr(watcher, "is_needed", lambda _: True)
     watcher.delay_s, watcher.interval_s, watcher.deadline_s = 0.0, 0.01, 0.2
     running = asyncio.create_task(idle_agent.run())
     try:
