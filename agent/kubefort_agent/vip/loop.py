@@ -259,7 +259,7 @@ class Loop:
         self._drain.timer(now)
         self._end_useless_drain(now)
         self._connections.timer(now)
-        if self._join_at is not None and now >= self._join_at:
+        if self._join_at is not None and now >= self._join_at and not self._machine.stopping:
             self._join_group(now)
         if now >= self._poll_at:
             self._poll(now)

@@ -28,6 +28,8 @@ from kubefort_agent.vip.services.loop import Services
 
 _POLL_INTERVAL_S = 0.5
 _RESTART_SERVICES_S = 5.0
+_STAY_AWAY_S = 30.0
+"""After a "leave", how long an unchanged vip.json is ignored. A hand-back removes it after the address has moved."""
 
 
 class Process:
@@ -53,6 +55,8 @@ class Process:
         self._stopping = False
         self._poll_at = IMMEDIATELY
         self._start_services_at = IMMEDIATELY
+        self._left_file: FileStamp | None = None
+        self._rejoin_at = IMMEDIATELY
 
     def run(self) -> None:
         """Run until SIGTERM or SIGINT. All addresses are handed over or given up before this returns.
@@ -115,6 +119,8 @@ class Process:
             if self._api.done:
                 self._api.close()
                 self._api = None
+                self._left_file = file_stamp(self._api_path)
+                self._rejoin_at = now + _STAY_AWAY_S
         if self._services is not None:
             try:
                 self._services.step(monotonic(), ready)
@@ -170,9 +176,11 @@ class Process:
             self._api.ignore_vrid(self._services.config.vrid)
 
     def _start_api(self) -> None:
-        """Start the part for the API's virtual IP, unless its file is missing or known to be invalid."""
+        """Start the part for the API's virtual IP, unless its file is missing or invalid, or it has just left."""
         stamp = file_stamp(self._api_path)
         if stamp is None or stamp == self._invalid_files.get(self._api_path):
+            return
+        if stamp == self._left_file and monotonic() < self._rejoin_at:
             return
         try:
             self._api = self._open_api()

@@ -39,6 +39,22 @@ def test_cold_start_elects_one_and_graceful_stop_hands_over(lab: Lab) -> None:
     assert two.status()["rejected"] == {}, two.status()
 
 
+STOPPED_AT_THE_START = """
+import pathlib, signal, sys
+from kubefort_agent.vip.process import Process
+process = Process(*map(pathlib.Path, sys.argv[1:]))
+signal.raise_signal(signal.SIGTERM)
+process.run()
+"""
+
+
+def test_a_stop_that_arrives_just_before_a_join_ends_the_process(lab: Lab) -> None:
+    host = lab.host()
+    host.write()
+    paths = map(str, (host.config, host.services, host.run_dir, host.directory))
+    assert host.spawn(sys.executable, "-c", STOPPED_AT_THE_START, *paths).wait(20) == 0, host.logs()
+
+
 def test_link_failure_moves_the_vip_and_it_does_not_move_back(lab: Lab) -> None:
     one, _ = lab.pair()
     with measured(lab, "cable pulled"):

@@ -2,6 +2,7 @@
 
 import json
 import socket
+import time
 from typing import Any
 
 import pytest
@@ -87,5 +88,15 @@ def test_the_virtual_ip_is_removed_and_added_while_service_addresses_stay(lab: L
     assert host.ask("leave")["ok"]
     wait_for(lambda: not (host.run_dir / "vip.sock").exists(), "the router to stop")
     assert (host.holds(), (host.run_dir / "services.sock").exists()) == (False, True)
+    host.write()
+    lab.wait_holder(1)
+
+
+def test_a_host_that_has_left_stays_away_until_its_file_changes(lab: Lab) -> None:
+    host = lab.host().vip()
+    lab.wait_holder(1)
+    assert host.ask("leave")["ok"]
+    time.sleep(2)  # long enough to read the file again and to win an election
+    assert (host.holds(), (host.run_dir / "vip.sock").exists()) == (False, False)
     host.write()
     lab.wait_holder(1)
