@@ -93,10 +93,14 @@ class Api:
         path, namespace, resource, name, part, query = rest.parse(target)
         if not resource:
             return rest.discover(path, self.kinds)
-        if method == "GET" and not name:
+        if method in ("GET", "DELETE") and not name:
             items = self.all(resource, namespace)
             for selects in rest.selectors(query.get("labelSelector", ""), query.get("fieldSelector", "")):
                 items = [*filter(selects, items)]
+            if method == "DELETE":
+                for item in items:
+                    self._delete(resource, item, grace_s="")
+                return 200, {"items": items}
             if "as=Table" in accept:
                 return 200, rest.table(resource, items)
             start = int(query.get("continue", 0))

@@ -57,6 +57,7 @@ JOURNEYS = (
             diagnosis.doctor_tries_pods_on_all_nodes,
             rollouts.an_upgrade_fails_no_request,
             diagnosis.frozen_processes_are_reported_at_once,
+            diagnosis.checks_have_left_no_events,
             healing.the_first_host_dies,
             healing.all_hosts_lose_power,
             healing.drift_is_repaired,

@@ -21,6 +21,11 @@ def doctor_tries_pods_on_all_nodes(operator: Operator) -> None:
     operator.retry("no pod is left", lambda: not operator.get(*leftovers)["items"], 20)
 
 
+def checks_have_left_no_events(operator: Operator) -> None:
+    events = ("events", "--namespace=kubefort-check", "--field-selector=type=Normal,reason=Scheduled")
+    operator.retry("the Events of the checks are deleted", lambda: not operator.get(*events)["items"], 90)
+
+
 def frozen_processes_are_reported_at_once(operator: Operator) -> None:
     worker = operator.workers[0]
     control_plane = operator.control_planes[-1]

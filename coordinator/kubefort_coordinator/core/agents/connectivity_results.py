@@ -51,6 +51,7 @@ class ConnectivityResults:
         not_started: The nodes that did not start their last pod in time. They are the last choice as peers.
         runs: The names of the checks in progress. All other objects in the namespace are leftovers.
         has_leftovers: Whether there may be any such leftovers.
+        has_events: Whether checks may have run since their Events were last deleted.
         requests: The checks that `kfctl doctor` may start: six a minute.
         at_once: Bounds the checks that run concurrently.
     """
@@ -59,6 +60,7 @@ class ConnectivityResults:
     not_started: set[str] = field(default_factory=set)
     runs: set[str] = field(default_factory=set)
     has_leftovers: bool = True
+    has_events: bool = True
     requests: TokenBucket = field(default_factory=lambda: TokenBucket(0.1, 10))
     at_once: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(8))
 

@@ -167,6 +167,9 @@ class Applications(Controller):
         if connectivity.has_leftovers:
             await objects.delete(coordinator.kubernetes(), kept=connectivity.runs)
             connectivity.has_leftovers = False
+        if connectivity.has_events:
+            await objects.delete_normal_events(coordinator.kubernetes())
+            connectivity.has_events = False
 
     def _overloaded(self, names: list[str], now: float) -> set[str]:
         """Return the busy nodes that may still be working on the pod of a check. Another would slow them further.

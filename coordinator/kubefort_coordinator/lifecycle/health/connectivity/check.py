@@ -162,6 +162,7 @@ async def _delete(coordinator: Coordinator, finished_run: _ConnectivityRun) -> N
         connectivity.has_leftovers = True
     finally:
         connectivity.runs.discard(finished_run.name)
+        connectivity.has_events = True
     # A request that timed out may still take effect.
     if finished_run.is_creation_unconfirmed:
         connectivity.has_leftovers = True

@@ -143,6 +143,15 @@ async def delete(api: KubernetesClient, kept: Collection[str] = (), only: str | 
         await asyncio.gather(*(api.delete(kind, name, NAMESPACE, force=kind == "Pod") for name in names))
 
 
+async def delete_normal_events(api: KubernetesClient) -> None:
+    """Delete the five Events of each pod that has worked, which would hide the users' own for an hour.
+
+    Warnings stay, because they explain a failure. Raises Unavailable.
+    """
+    with contextlib.suppress(ApiError):  # a policy may forbid it
+        await api.request("DELETE", f"/api/v1/namespaces/{NAMESPACE}/events?fieldSelector=type%3DNormal")
+
+
 async def why_not_started(api: KubernetesClient, live: Object | None, wanted: Object) -> FailedStep:
     """Explain a pod that is not ready. `wanted` is what was sent, and `live` is in the API, or None if it is gone.
 

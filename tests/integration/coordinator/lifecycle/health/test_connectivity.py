@@ -300,6 +300,18 @@ def test_the_controller_starts_pods_once_for_a_sign_and_again_only_while_they_fa
     assert [finding for finding in status(cluster) if finding.hosts] == []
 
 
+def test_the_controller_deletes_only_the_normal_events_of_checks(cluster, pods):
+    cluster.start_controller("applications")
+    cluster.wait(100)
+    for namespace, kind in [(NAMESPACE, "Normal"), (NAMESPACE, "Warning"), ("default", "Normal")]:
+        metadata = {"name": kind.lower(), "namespace": namespace}
+        cluster.api.add({"apiVersion": "v1", "kind": "Event", "metadata": metadata, "type": kind})
+    doctor(cluster)
+    cluster.wait(60)
+    left = {(event["metadata"]["namespace"], event["type"]) for event in cluster.api.all("events", "")}
+    assert left == {(NAMESPACE, "Warning"), ("default", "Normal")}
+
+
 def test_a_peer_that_is_too_slow_is_avoided_until_it_starts_a_pod(cluster, pods):
     def check_w3(times):
         pods.created.clear()
