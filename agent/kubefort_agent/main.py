@@ -139,8 +139,10 @@ async def _run(root: Path) -> int:
     memory.limit_arenas()
     asyncio.get_running_loop().set_default_executor(DaemonThreads())
     sys.setswitchinterval(THREAD_SWITCH_INTERVAL_S)
+    gc.disable()  # the next line imports the modules, which stay anyway, and each collection would visit them all
     agent = Agent(desired.DESIRED, preflight, root)
-    gc.freeze()  # the modules stay anyway, and each collection would visit them all
+    gc.freeze()
+    gc.enable()
     await agent.run()
     return 0
 

@@ -3,7 +3,6 @@
 import contextlib
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
@@ -77,8 +76,11 @@ def sysctls(root: Path, agent_file: Path, wanted: Mapping[str, str]) -> Iterator
             yield last[name]
 
 
-def sets_sysctl(root: Path, name: str) -> bool:
-    """Return whether the owner sets a parameter in a file or on the kernel's command line. Packages do not count."""
+def owner_sysctls(root: Path) -> list[str]:
+    """Return the glob patterns of the parameters that the owner sets in a file or on the kernel's command line.
+
+    Packages do not count.
+    """
     paths = [*_sysctl_files(root), *root.glob("etc/tuned/**/tuned.conf"), root / "etc/ufw/sysctl.conf"]
     patterns = []
     for assignment in _sysctl_assignments(root, paths):
@@ -86,8 +88,7 @@ def sets_sysctl(root: Path, name: str) -> bool:
         if not is_from_package:
             patterns.append(assignment.name)
     command_line = unit_files.read(root, "/proc/cmdline").replace("/", ".")
-    patterns += re.findall(r"\bsysctl[./](\S+?)=", command_line)
-    return any(fnmatchcase(name, pattern) for pattern in patterns)
+    return patterns + re.findall(r"\bsysctl[./](\S+?)=", command_line)
 
 
 def _sysctl_files(root: Path, *, after: str | None = None) -> list[Path]:

@@ -2,12 +2,14 @@
 
 import asyncio
 import datetime
+import functools
+
+# Never lazily: a package upgrade can remove the library's extension module while this process runs.
 import hashlib
 import ipaddress
 import warnings
 from typing import NamedTuple
 
-# Never lazily: a package upgrade can remove the library's extension module while this process runs.
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
@@ -96,6 +98,7 @@ def _sign(request: str, ca: str, key: str, wanted: Certificate) -> str:
     )
 
 
+@functools.lru_cache(maxsize=64)  # the same certificates are reported every minute
 def summary(pem: bytes) -> CertificateSummary:
     """Summarize a certificate. All fields are empty if it cannot be read."""
     try:

@@ -164,14 +164,14 @@ def fetch_ca(address: str, ca_cert_hash: str, timeout: float = 10.0) -> str:
 def _fetch_unverified_chain(address: str, timeout: float) -> list[bytes]:
     """Return the certificates (DER) that the server at `address` presents. Raises NoHandshake or Unavailable."""
     host, _, port = address.rpartition(":")
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # the caller verifies the hash instead
-    context.set_alpn_protocols(["h2"])
     has_connected = False
     try:
         with socket.create_connection((host.strip("[]"), int(port)), timeout) as connection:
             has_connected = True
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE  # the caller verifies the hash instead
+            context.set_alpn_protocols(["h2"])
             with context.wrap_socket(connection, server_hostname=SERVER_NAME) as tls_connection:
                 return tls_connection.get_unverified_chain()
     except (OSError, ValueError) as error:

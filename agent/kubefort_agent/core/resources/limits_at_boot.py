@@ -8,7 +8,7 @@ from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.core.resources.sysctl import KernelLimit
 from kubefort_agent.core.resources.undo import RemoveUnit, Undo
-from kubefort_agent.system import Host, kernel
+from kubefort_agent.system import Host, kernel, overrides
 from kubefort_agent.system.systemd import UNITS
 
 UNIT = "kubefort-kernel-limits.service"
@@ -65,7 +65,8 @@ class LimitsAtBoot(Resource):
         return (RemoveUnit(UNIT), *await _LINK.undo(host))
 
     def _file(self, host: Host) -> File:
-        commands = [_command(limit) for limit in self.limits if not limit.is_set_by_owner(host)]
+        set_by_owner = overrides.owner_sysctls(host.root)
+        commands = [_command(limit) for limit in self.limits if not limit.is_among(set_by_owner)]
         if not commands:  # systemd rejects a service without a command
             commands = ["ExecStart=/bin/true"]
         return File(PATH, _CONTENT.format(commands="\n".join(commands)).encode())

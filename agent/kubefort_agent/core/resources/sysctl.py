@@ -1,7 +1,9 @@
 """Kernel parameters."""
 
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from kubefort.errors import KubefortError
@@ -145,15 +147,14 @@ class KernelLimit(Resource):
         is_too_low = current is not None and current.isdecimal() and int(current) < self.minimum
         if not is_too_low or self._refused_key in host.check_cache:
             return ()
-        if self.is_set_by_owner(host) or not os.access(kernel.sysctl_path(self.name, host.root), os.W_OK):
+        is_set_by_owner = self.is_among(overrides.owner_sysctls(host.root))
+        if is_set_by_owner or not os.access(kernel.sysctl_path(self.name, host.root), os.W_OK):
             return ()
         return (f"sysctl {self.name}: is {current}, expected at least {self.minimum}",)
 
-    def is_set_by_owner(self, host: Host) -> bool:
-        """Return whether the host's owner has chosen a value for this limit, or for the parameter `below`."""
-        if overrides.sets_sysctl(host.root, self.name):
-            return True
-        return self.below is not None and overrides.sets_sysctl(host.root, self.below)
+    def is_among(self, patterns: Sequence[str]) -> bool:
+        """Return whether this limit, or the parameter `below`, is among those that the host's owner has chosen."""
+        return any(fnmatchcase(name, pattern) for name in (self.name, self.below) if name for pattern in patterns)
 
     async def apply(self, host: Host) -> None:
         try:

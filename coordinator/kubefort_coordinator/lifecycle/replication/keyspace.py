@@ -100,11 +100,17 @@ class Keyspace:
 
     def renew(self, lease: int) -> int:
         """Renew a lease and return its TTL in seconds, or 0 if it has expired."""
-        requests = [rpc.LeaseKeepAliveRequest(ID=lease)]
-        responses = self._call(
-            lambda channel: list(LeaseStub(channel).LeaseKeepAlive(iter(requests), timeout=TIMEOUT_S))
-        )
-        return max(0, responses[0].TTL) if responses else 0
+
+        def keep_alive(channel: grpc.Channel) -> rpc.LeaseKeepAliveResponse:
+            # A stream of one message is the same on the wire, but gRPC would start two threads for it.
+            call = channel.unary_unary(
+                "/etcdserverpb.Lease/LeaseKeepAlive",
+                rpc.LeaseKeepAliveRequest.SerializeToString,
+                rpc.LeaseKeepAliveResponse.FromString,
+            )
+            return call(rpc.LeaseKeepAliveRequest(ID=lease), timeout=TIMEOUT_S)
+
+        return max(0, self._call(keep_alive).TTL)
 
     def revoke(self, lease: int) -> None:
         request = rpc.LeaseRevokeRequest(ID=lease)

@@ -18,8 +18,8 @@ from kubefort.system.http import TooLarge as TooLarge
 from kubefort.system.retry import within
 
 SERVER_LISTS_KEPT = 64
-IDLE_S = 30.0
-"""Well below the 90 seconds after which the API server closes an idle connection."""
+IDLE_S = 70.0
+"""Longer than the pauses of the controllers at rest, and below the 90 seconds after which the API server closes it."""
 IDLE_CONNECTIONS = 64
 MAX_RESPONSE_BYTES = 64 * 1024 * 1024
 MAX_LINE_BYTES = 16 * 1024 * 1024
