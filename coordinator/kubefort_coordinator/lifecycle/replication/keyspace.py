@@ -105,8 +105,8 @@ class Keyspace:
             # A stream of one message is the same on the wire, but gRPC would start two threads for it.
             call = channel.unary_unary(
                 "/etcdserverpb.Lease/LeaseKeepAlive",
-                rpc.LeaseKeepAliveRequest.SerializeToString,
-                rpc.LeaseKeepAliveResponse.FromString,
+                request_serializer=rpc.LeaseKeepAliveRequest.SerializeToString,
+                response_deserializer=rpc.LeaseKeepAliveResponse.FromString,
             )
             return call(rpc.LeaseKeepAliveRequest(ID=lease), timeout=TIMEOUT_S)
 
