@@ -149,6 +149,8 @@ def live(simulation: Simulation, target: Path) -> None:
     (directory / "greeting.json").write_text(json.dumps(GREETING))
     apply(simulation, addons("network.json", {"name": "greeting", "manifests": ["greeting.json"]}))
     apply(simulation, {"kubelet": {"maxPods": 100}})
+    apply(simulation, {"sysctls": {"vm.max_map_count": "262144"}, "kernelModules": ["nbd"]})
+    apply(simulation, {"patches": {"check": False, "windows": ["Sun 02:00-05:00"], "delayHours": 48}})
     if POOLS:
         apply(simulation, {"nodePools": POOLS, "hosts": [{"name": "w2", "role": "worker", "pool": "batch"}]})
     complete(simulation, "node", "label", "w1", "example.com/rack=a")

@@ -89,6 +89,9 @@ def assert_records(coordinator: Coordinator, frozen: FrozenCluster) -> None:
     record = records.require_cluster()
     cluster = record.cluster
     assert (cluster.name, cluster.kubernetes_version, cluster.kubelet) == ("test", "v1.36.2", {"maxPods": 100})
+    if frozen.format >= 3:
+        assert (cluster.sysctls, cluster.kernel_modules) == ({"vm.max_map_count": "262144"}, ("nbd",))
+        assert (cluster.patches.windows, cluster.patches.delay_hours) == (("Sun 02:00-05:00",), 48)
     assert [(addon.name, addon.wait) for addon in cluster.addons] == [("pod-network", False), ("greeting", True)]
     objects = {addon.name: [str(ref) for ref in addon.objects] for addon in ADDON_TABLE.all(records)}
     assert objects == {
@@ -192,7 +195,7 @@ class WithSplit(FrozenCluster):
                 ]
 
 
-@for_each_format
+@pytest.mark.parametrize("format", [1, 2])  # later formats have no splits
 def test_a_paused_upgrade_with_a_split_changes_only_the_remaining_host(format: int, tmp_path: Path) -> None:
     with revived(WithSplit(format, "sqlite"), tmp_path) as simulation:
         simulation.settle()
@@ -323,7 +326,8 @@ def test_the_files_open_without_a_leader(frozen: FrozenCluster, tmp_path: Path) 
     backup_file.decrypt_snapshot(directory / "snapshots/test.tar", tmp_path / "snapshot.db", key)
     assert (tmp_path / "snapshot.db").read_bytes().startswith(b"etcd ")
     manifest = read_manifest(directory / "bundles/v1.36.2")
-    assert (manifest.kubernetes_version, manifest.etcd_version, len(manifest.artifacts)) == ("v1.36.2", "3.6.13", 15)
+    assert (manifest.kubernetes_version, manifest.etcd_version) == ("v1.36.2", "3.6.13")
+    assert len(manifest.artifacts) == (15 if frozen.format < 3 else 16)  # with the enforcer of network policies
     assert credentials.read(tmp_path / f"cp1{paths.OPERATOR_CONFIG}").identity.common_name == "admin"
 
 
