@@ -13,6 +13,7 @@ Environment:
 import itertools
 import json
 import os
+import re
 import statistics
 import sys
 import time
@@ -28,6 +29,8 @@ from tests.support.cluster.operator import BUNDLE, Operator
 
 SETTLE_S = 90.0
 """Long enough for the coordinator to have read the Events of the joins."""
+DASHBOARD_LINK = re.compile(r"(http://[^/\s]+)/\S*[#=](\S+)")
+"""Its groups are the server and the ticket."""
 
 
 def timed(work: Callable[[], object]) -> float:
@@ -52,7 +55,7 @@ def build(operator: Operator) -> dict[str, float]:
 def open_dashboard(operator: Operator) -> None:
     """Make the requests with which the page gets its first data."""
     with BackgroundCommand(operator.first, "kfctl", "dashboard") as dashboard:
-        server, ticket = dashboard.wait_for(r"(http://[^/\s]+)/\S*[#=](\S+)").groups()
+        server, ticket = dashboard.wait_for(DASHBOARD_LINK.pattern).groups()
 
         def get(path: str, secret: str) -> dict[str, str]:
             header = f"Authorization: Bearer {secret}"

@@ -7,6 +7,7 @@ coordinator's process: encoding and decoding their responses is included, but HT
 
 All processes start at once, as after a power loss; `power_on_s` is the time until every host has reported. Then:
     rest: `kb_per_host` above a coordinator with three hosts, `idle_cpu_percent` of one core, and `kfctl status`.
+    commands: `kfctl nodes`, `doctor` and `backup`, and `dashboard` until its first page has data. Medians of three.
     restart: `reconnect_s`, from SIGTERM until every host has reported to the new process, and `kfctl status` meanwhile.
     frozen: `kfctl status` while one agent is stopped with SIGSTOP.
     upgrade: The coordinator's processor time for `kfctl upgrade apply`, with 10% of the workers at a time, and
@@ -14,9 +15,9 @@ All processes start at once, as after a power loss; `power_on_s` is the time unt
     configure: `configure_s` for `kfctl apply` of a kubelet setting, in gated batches of 10% of the workers. Only in
         fleets of up to 1,000 hosts.
 
-`status_s` is the highest median of the first three steps. In the last line, each top-level field is that of the largest
-fleet with the worse store, and `growth` is its processor time per host in the upgrade over that of the smallest fleet.
-`memory_over_grpc` is `kb_per_host` over the result of `make bench-grpc-memory` with TLS; its goal is at most 1.5.
+`status_s` is the highest median of rest, restart and frozen. In the last line, each top-level field is that of the
+largest fleet with the worse store, and `growth` is its processor time per host in the upgrade over that of the smallest
+fleet. `memory_over_grpc` is `kb_per_host` over the result of `make bench-grpc-memory` with TLS; its goal is 1.5.
 
 Environment:
     BENCH_HOSTS, BENCH_STORES, BENCH_STEPS: Comma-separated fleet sizes, stores and steps to measure instead of all.
@@ -34,12 +35,16 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent import futures
+from functools import partial
 from typing import Any, cast
 
+import httpx
+import pyrage
 from kubefort.model.settings.cluster import StoreKind
 from kubefort.system import log
 
 from tests.bench import grpc_memory
+from tests.bench.commands import DASHBOARD_LINK
 from tests.support.fleet.cluster import NEW, PLANES, names
 from tests.support.fleet.running import RunningFleet, enter_namespace, running_fleet
 
@@ -64,8 +69,7 @@ def status(fleet: RunningFleet, *, healthy: bool | None) -> float:
 
 def save_snapshot(fleet: RunningFleet) -> None:
     """Save the first snapshot now. Otherwise the scheduler does, and hosts converge while they should be at rest."""
-    _, result = fleet.kfctl("etcd", "snapshot", "save", "first")
-    assert result.returncode == 0, f"{result.stdout[-3000:]}{result.stderr[-3000:]}"
+    command(fleet, "etcd", "snapshot", "save", "first")
 
 
 def timings(name: str, seconds: list[float]) -> Row:
@@ -81,6 +85,37 @@ def rest(fleet: RunningFleet) -> Row:
     resident = fleet.coordinator.resident_kb()
     assert fleet.ready() == fleet.count, "hosts disconnected at rest"
     return {"rest_kb": round(resident), "idle_cpu_percent": round(100 * share, 1), **timings("rest", seconds)}
+
+
+def command(fleet: RunningFleet, *arguments: str) -> float:
+    seconds, result = fleet.kfctl(*arguments)
+    assert result.returncode == 0, f"{result.stdout[-3000:]}{result.stderr[-3000:]}"
+    return seconds
+
+
+def dashboard(fleet: RunningFleet) -> float:
+    """Return the seconds from the start of the command until the first page has its data."""
+    began = time.monotonic()
+    with fleet.started_kfctl("dashboard") as output:
+        server, secret = next(filter(None, map(DASHBOARD_LINK.search, output))).groups()
+
+        def get(path: str, secret: str) -> Row:
+            headers = {"Authorization": f"Bearer {secret}"}
+            return httpx.get(server + path, headers=headers, timeout=60, trust_env=False).raise_for_status().json()
+
+        get("/api/state", get("/api/session", secret)["secret"])
+        return time.monotonic() - began
+
+
+def commands(fleet: RunningFleet) -> Row:
+    recipient = str(pyrage.x25519.Identity.generate().to_public())
+    timed = {
+        "nodes": partial(command, fleet, "nodes"),
+        "doctor": partial(command, fleet, "doctor"),
+        "backup": partial(command, fleet, "backup", str(fleet.directory / "backup"), f"--recipient={recipient}"),
+        "dashboard": partial(dashboard, fleet),
+    }
+    return {f"{name}_s": round(statistics.median(run() for _ in range(3)), 2) for name, run in timed.items()}
 
 
 def restart(fleet: RunningFleet) -> Row:
@@ -158,7 +193,7 @@ def configure(fleet: RunningFleet) -> Row:
 
 
 STEPS: dict[str, Callable[[RunningFleet], Row]] = {
-    each.__name__: each for each in (rest, restart, frozen, upgrade, configure)
+    each.__name__: each for each in (rest, commands, restart, frozen, upgrade, configure)
 }
 
 

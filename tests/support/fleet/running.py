@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -87,10 +87,23 @@ class RunningFleet:
 
     def kfctl(self, *arguments: str) -> tuple[float, subprocess.CompletedProcess[str]]:
         """Run the real command. Return the seconds from its start to its exit, and its result."""
-        environment = {**os.environ, "KUBEFORT_CONFIG": str(self.directory / "kfctl.json")}
-        argv, began = [str(Path(sys.executable).with_name("kfctl")), *arguments], time.monotonic()
-        result = subprocess.run(argv, env=environment, capture_output=True, text=True, check=False)
+        began = time.monotonic()
+        result = subprocess.run(self._kfctl_argv(*arguments), capture_output=True, text=True, check=False)
         return time.monotonic() - began, result
+
+    @contextlib.contextmanager
+    def started_kfctl(self, *arguments: str) -> Iterator[Iterable[str]]:
+        """Yield the lines of a command's output, and kill it afterwards."""
+        argv = self._kfctl_argv(*arguments)
+        with subprocess.Popen(argv, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+            try:
+                yield process.stdout or ()
+            finally:
+                process.kill()
+
+    def _kfctl_argv(self, *arguments: str) -> list[str]:
+        kfctl = Path(sys.executable).with_name("kfctl")
+        return ["env", f"KUBEFORT_CONFIG={self.directory / 'kfctl.json'}", str(kfctl), *arguments]
 
     def ready(self) -> int | None:
         """Return how many hosts are connected and have reported as healthy, or None if the ports are not open yet."""
