@@ -107,7 +107,15 @@ def dashboard(fleet: RunningFleet) -> float:
         return time.monotonic() - began
 
 
+def wait_until_quiet(fleet: RunningFleet) -> None:
+    """Wait while a process of hosts is saturated. Its hundreds of agents would not answer in time."""
+    deadline = time.monotonic() + 300
+    while max(each.process.cpu_percent(interval=0.5) for each in fleet.hosts) > 60:
+        assert time.monotonic() < deadline, "the hosts stay busy"
+
+
 def commands(fleet: RunningFleet) -> Row:
+    wait_until_quiet(fleet)
     recipient = str(pyrage.x25519.Identity.generate().to_public())
     timed = {
         "nodes": partial(command, fleet, "nodes"),
