@@ -41,7 +41,7 @@ class MemberState(enum.Enum):
 
 
 def wait(own_address: str, start_order: Sequence[str], root: Path) -> None:
-    """Wait until the members before this host's serve or are off, and print for which one the time runs out."""
+    """Wait until the members before this host's serve or are off, and print for which it waits."""
     earlier = start_order[: start_order.index(own_address)]
     pki = root / PKI.relative_to("/") / "etcd"
     try:
@@ -54,6 +54,7 @@ def wait(own_address: str, start_order: Sequence[str], root: Path) -> None:
     deadline = time.monotonic() + LIMIT_PER_MEMBER_S * len(earlier)
     serving = []
     for address in earlier:
+        sys.stderr.write(f"waiting for the etcd member at {address}\n")
         state = _wait_for(partial(ask, context, own_address, (address, PEER_PORT), "/version"), deadline)
         if state is MemberState.SERVING:
             serving.append(address)

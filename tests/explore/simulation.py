@@ -165,6 +165,7 @@ class Simulation:
             "grpc.aio.secure_channel": self._secure_channel,
             "grpc.secure_channel": self._blocking_channel,
             "kubefort.pki.identity.fetch_ca": self._fetch_ca,
+            "kubefort.system.startup.age_s": lambda *_: float("inf"),
             f"{REPLICATION}.leadership.Server": self._server_class(),
             "kubefort_coordinator.lifecycle.backups.snapshots.SNAPSHOTS": _OnEachHost(self, paths.SNAPSHOTS),
             "kubefort_coordinator.core.daemon.server.GrpcPort": partial(rpc.Port, self.tap),

@@ -1,5 +1,6 @@
 """The first seconds after a boot, in which Kubernetes gets the CPU before what can wait."""
 
+import math
 import os
 from pathlib import Path
 
@@ -19,14 +20,19 @@ def start_ticks(pid: int, root: Path = Path("/")) -> int | None:
         return None
 
 
-def seconds_left(root: Path = Path("/")) -> float:
-    """Return how much of WINDOW_S is left. It is 0 afterwards, and if the time of the boot is unknown."""
+def age_s(root: Path = Path("/")) -> float:
+    """Return the seconds since systemd has started, or infinity if that is unknown."""
     ticks = start_ticks(1, root)  # the uptime alone would be the machine's in a container
     if ticks is None:
-        return 0.0
+        return math.inf
     try:
         uptime_s = float((root / "proc/uptime").read_text().split()[0])
     except OSError, LookupError, ValueError:
-        return 0.0
-    age_s = uptime_s - ticks / os.sysconf("SC_CLK_TCK")
-    return WINDOW_S - age_s if 0 <= age_s < WINDOW_S else 0.0
+        return math.inf
+    age = uptime_s - ticks / os.sysconf("SC_CLK_TCK")
+    return age if age >= 0 else math.inf
+
+
+def seconds_left(root: Path = Path("/")) -> float:
+    """Return how much of WINDOW_S is left. It is 0 afterwards, and if the time of the boot is unknown."""
+    return max(0.0, WINDOW_S - age_s(root))

@@ -36,6 +36,7 @@ class DriftWatcher:
         self._resources: Sequence[Resource] = ()
         self._keys_by_path: dict[Path, list[str]] = {}
         self._in_pass = False
+        self._wakes_anyway = False
         self._changed_in_pass: set[str] = set()
         self._wake_timer: asyncio.TimerHandle | None = None
         self._last_wake_at = -APART  # so that the first wake is not delayed
@@ -61,6 +62,7 @@ class DriftWatcher:
             self._file_watch.expect(self._keys_by_path)
             self._file_watch.read()  # calls `_file_changed` for the changes from before the pass
         self._in_pass = True
+        self._wakes_anyway = False
         self._changed_in_pass.clear()
 
     def end(self, applied: Collection[str], *, in_sync: bool) -> None:
@@ -76,6 +78,11 @@ class DriftWatcher:
             self.since = dict.fromkeys(modified_keys, time.time())
             if modified_keys:
                 self._schedule_wake()
+
+    def schedule_pass(self) -> None:
+        """Call `wake` as after a modification, even if there is none."""
+        self._wakes_anyway = True
+        self._schedule_wake()
 
     def _file_changed(self, path: Path) -> None:
         self._mark_modified(self._keys_by_path.get(path, ()))
@@ -112,7 +119,7 @@ class DriftWatcher:
 
     def _wake_if_modified(self) -> None:
         self._wake_timer = None
-        if self.since and not self._in_pass:
+        if (self.since or self._wakes_anyway) and not self._in_pass:
             self._last_wake_at = asyncio.get_running_loop().time()
             self._wake()
 

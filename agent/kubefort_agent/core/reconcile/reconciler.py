@@ -339,6 +339,8 @@ class Reconciler:
         _add_removals(outcome, removed_keys, removal_error)
         self._report_changes(outcome, untouched_keys, is_repair=is_repair)
         self._schedule_checks(resources, outcome)
+        if is_repair and outcome.applied and outcome.in_sync:  # whoever has caused the drift may still be at work
+            self._drift.schedule_pass()
         return outcome
 
     def _progress_except(self, background_keys: Collection[str]) -> Progress:
@@ -445,7 +447,7 @@ class Reconciler:
             if resource.key not in diffs:
                 continue
             drifted_at = self._drift.since.get(resource.key)  # None unless the drift watcher has seen a change
-            is_renewal = resource.key in untouched_keys
+            is_renewal = resource.key in untouched_keys and drifted_at is None
             # Resources are in dependency order, so a planned change may make the later ones differ.
             is_consequence = follows_planned_change and drifted_at is None
             if is_repair_after_start:
@@ -473,8 +475,11 @@ class Reconciler:
         self._fingerprints_in_sync = self._fingerprint_expiring(resources)
         wanted_keys = {resource.key for resource in resources}
         self._in_sync = {key: last for key, last in self._in_sync.items() if key in wanted_keys}
+        applied_keys = {change.key for change in outcome.applied}
         for resource in outcome.checked:
-            self._in_sync[resource.key] = _InSync(resource, now + resource.check_interval_s)
+            # The drift watcher cannot tell this pass's write from an edit just after it, so compare the file again.
+            may_hide_edit = resource.key in applied_keys and bool(resource.watched)
+            self._in_sync[resource.key] = _InSync(resource, now if may_hide_edit else now + resource.check_interval_s)
 
     async def _reset(self, spec: NodeSpec) -> Outcome:
         """Handle stage absent: undo everything that the agent created."""

@@ -14,6 +14,7 @@ from kubefort.model.hosts.log import LogQuery
 from kubefort.model.hosts.spec import NodeSpec
 from kubefort.model.hosts.status import Condition
 from kubefort.model.reports.crash_signatures import ALL, RUNTIMES, termination_log
+from kubefort.system import startup
 from kubefort.system.paths import ETCD_DATA
 from kubefort.system.retry import within
 
@@ -113,14 +114,15 @@ class TerminationLogs:
         return ""
 
     async def _read_last_lines(self, spec: NodeSpec, name: str) -> list[str]:
-        """Return the last lines of a component's log, from the current or the previous run."""
+        """Return the last lines of a component's log, from the current or the previous run in this boot."""
         if name in RUNTIMES or run_modes(spec).get(name) == "systemd":
             last_run = await journal.last_run(f"{name}.service")
             if name in RUNTIMES and not last_run.failed:  # it did not crash
                 return []
             return list(last_run.lines)
         lines: list[str] = []
-        async for batch in runmodes.log(spec, LogQuery(name, tail=LINES), self._root):
+        booted_at = max(0.0, time.time() - startup.age_s(self._root))  # older lines would read like the cause
+        async for batch in runmodes.log(spec, LogQuery(name, tail=LINES, since=booted_at), self._root):
             lines += [line.text for line in batch]
         return lines
 

@@ -4,11 +4,13 @@ Nothing is assumed about a host that does not answer: it may lead, or know of a 
 """
 
 import asyncio
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from kubefort.model.hosts.coordinators import ReplicaStatus
 from kubefort.model.reports.etcd_status import EtcdMember
+from kubefort.system import startup
 
 from kfctl.local import probes
 from kfctl.local.probes import AddressResponse, LocalState
@@ -25,6 +27,7 @@ class ClusterView:
         has_replica: This host runs one of several coordinators.
         etcd: The etcd members, or None if they could not be asked.
         moved_to: Name → address, for the hosts that have answered at the address of another one.
+        uptime_s: The seconds since this host has booted.
     """
 
     host: str
@@ -33,6 +36,7 @@ class ClusterView:
     has_replica: bool = False
     etcd: tuple[EtcdMember, ...] | None = None
     moved_to: Mapping[str, str] = field(default_factory=dict)
+    uptime_s: float = math.inf
 
     @property
     def up(self) -> list[str]:
@@ -153,7 +157,13 @@ async def gather(
         stored_copy = stored.replica if stored else None
         answers[local.host] = replace(own_answer, reachable=True, replica=own_answer.replica or stored_copy)
     view = ClusterView(
-        local.host, answers, is_member=is_member, has_replica=has_replica, etcd=etcd_members, moved_to=moved_to
+        local.host,
+        answers,
+        is_member=is_member,
+        has_replica=has_replica,
+        etcd=etcd_members,
+        moved_to=moved_to,
+        uptime_s=startup.age_s(),
     )
     if view.newest is None:
         return view

@@ -30,6 +30,8 @@ from kfctl.output.formatting import print_result
 ELECTION_S = coordinators.ELECTION_S
 RECONNECT_S = 90.0
 """How long agents may need to find a coordinator, after trying the hosts that are lost."""
+STARTING_S = 120.0
+"""For this long after a boot, a missing quorum or leader is no evidence of a fault."""
 FREE_SPACE_S = 180.0
 """How long to wait for the coordinators to free space in a full etcd. Each tries once a minute."""
 
@@ -126,6 +128,8 @@ def diagnose(view: ClusterView, error: KubefortError, status_line: str | None = 
         # There are several coordinators with a copy of the state, but none leads. An election needs etcd's quorum.
         if host_findings and not view.has_majority:
             return host_findings  # the hosts that are down explain the missing quorum
+        if view.uptime_s < STARTING_S:
+            return [*host_findings, _still_starting_finding(view)]
         if quorum_finding := _quorum_loss_finding(view):
             return [*host_findings, quorum_finding]
         unhealthy_members = [member for member in view.etcd or () if not member.healthy]
@@ -141,6 +145,14 @@ def diagnose(view: ClusterView, error: KubefortError, status_line: str | None = 
         *host_findings,
         findings.COORDINATOR_UNAVAILABLE.report(error.message, "; ".join(details), fixes=next_steps),
     ]
+
+
+def _still_starting_finding(view: ClusterView) -> Finding:
+    return findings.COORDINATOR_UNAVAILABLE.report(
+        f"{view.host} booted {view.uptime_s:.0f} s ago, and the cluster is probably still starting",
+        "the etcd members start one after another, then the API servers, and then the coordinators",
+        fixes=(fixes.wait(f"check again in {STARTING_S - view.uptime_s:.0f} s"),),
+    )
 
 
 def _doctor_elsewhere_fix(view: ClusterView, hosts: Sequence[str]) -> fixes.Fix:

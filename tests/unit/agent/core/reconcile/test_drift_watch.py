@@ -99,6 +99,23 @@ async def test_removed_directory_is_watched_again(host: Host, life: Life) -> Non
         life.report.events.clear()
 
 
+async def test_an_edit_during_the_repair_of_a_file_is_repaired_too(
+    host: Host, life: Life, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end = DriftWatcher.end
+
+    def edit_and_end(watcher: DriftWatcher, applied: list[str], *, in_sync: bool) -> None:
+        if applied:
+            monkeypatch.setattr(DriftWatcher, "end", end)
+            host.path("/etc/a").write_text("theirs")
+        end(watcher, applied, in_sync=in_sync)
+
+    monkeypatch.setattr(DriftWatcher, "end", edit_and_end)
+    host.path("/etc/a").unlink()
+    await until(lambda: life.events() == ["DriftRepaired"] * 2, seconds=10)
+    assert host.path("/etc/a").read_text() == "ours"
+
+
 async def test_changes_made_by_a_pass_do_not_trigger_another(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(drift_watch, "SETTLE", 0.0)
     monkeypatch.setattr(drift_watch, "APART", 0.0)

@@ -131,7 +131,7 @@ def test_each_new_cause_emits_one_event(monkeypatch: pytest.MonkeyPatch) -> None
 async def test_healthy_moment_of_a_crash_loop_does_not_delay_its_log(
     host: Host, place: Place, monkeypatch: pytest.MonkeyPatch, generation: int, has_log: bool
 ) -> None:
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    clock = SimpleNamespace(monotonic=lambda: 0.0, time=lambda: 0.0)
     monkeypatch.setattr("kubefort_agent.core.watchers.termination_log.time", clock)
     place(LOG.format("a", 0), "2026-12-22T14:45:20.13Z stderr F it ended\n")
     logs = TerminationLogs(host.root, first_read_after_s=5.0)

@@ -1,6 +1,7 @@
 """What `doctor` and `kfctl coordinator take-over` make of the hosts' answers while no coordinator leads."""
 
 import asyncio
+import dataclasses
 from pathlib import Path
 
 import pytest
@@ -92,6 +93,14 @@ def test_stopped_members_lead_to_a_take_over_on_the_newest_copy(states: str, sil
     found = findings(view(follower(), follower(), follower(position=NEWER), etcd=members(states) if states else None))
     problem = found["EtcdQuorumLost" if silent else "CoordinatorUnavailable"]
     assert (problem.hosts, commands(problem)[-1]) == (silent or (), (TAKE_OVER, "cp3", False))
+
+
+@pytest.mark.parametrize("states", ["---", "rr-"])
+def test_just_after_a_boot_the_only_advice_is_to_wait(states: str) -> None:
+    seen = dataclasses.replace(view(follower(), UP, UP, etcd=members(states)), uptime_s=20.0)
+    (found,) = findings(seen).values()
+    assert found.message == "cp1 booted 20 s ago, and the cluster is probably still starting"
+    assert [each.kind for each in found.fixes] == ["wait"]
 
 
 def test_a_worker_may_not_read_the_copies_and_so_cannot_know() -> None:
