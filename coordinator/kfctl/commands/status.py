@@ -16,6 +16,7 @@ lazy from kfctl.api.version_skew import findings_of
 lazy from kfctl.cli.exit_codes import FAILED
 lazy from kfctl.local import full_disks, probes
 lazy from kfctl.output.formatting import echo_json
+lazy from kfctl.output.slow import note_if_slow
 lazy from kfctl.output.status import page
 
 
@@ -50,7 +51,8 @@ def command(context: click.Context, /, limit: int, output: Output, **selectors: 
     """
     query = query_of(**selectors, limit=limit or None)
     try:
-        overview = call(context.obj, lambda client: client.checked_overview(query))
+        with note_if_slow("Waiting for a coordinator to answer."):
+            overview = call(context.obj, lambda client: client.checked_overview(query))
     except KubefortError as error:
         if missing_disks := local_missing_data():
             details = "; ".join(finding.message for finding in missing_disks)
