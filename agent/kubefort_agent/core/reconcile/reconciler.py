@@ -339,7 +339,7 @@ class Reconciler:
         _add_removals(outcome, removed_keys, removal_error)
         self._report_changes(outcome, untouched_keys, is_repair=is_repair)
         self._schedule_checks(resources, outcome)
-        if is_repair and outcome.applied and outcome.in_sync:  # whoever has caused the drift may still be at work
+        if is_repair and outcome.applied and outcome.in_sync:  # the cause of the drift may still be at work
             self._drift.schedule_pass()
         return outcome
 
