@@ -13,7 +13,7 @@ from kubefort_agent.core.resources.unit import Unit
 from kubefort_agent.system import Host
 from kubefort_agent.system.inotify import FileWatch
 
-from tests.support.agent.reconciler import SPEC, Life, Wanted, file
+from tests.support.agent.reconciler import SPEC, Eager, Life, Wanted, file, stage
 
 HOUR = 3600.0
 
@@ -114,6 +114,23 @@ async def test_an_edit_during_the_repair_of_a_file_is_repaired_too(
     host.path("/etc/a").unlink()
     await until(lambda: life.events() == ["DriftRepaired"] * 2, seconds=10)
     assert host.path("/etc/a").read_text() == "ours"
+
+
+async def test_an_edit_of_an_expiring_file_during_a_pass_is_no_renewal(host: Host, life: Life) -> None:
+    class Expiring(Eager):
+        expires = True
+
+    class Meddling(Eager):
+        async def apply(self, host: Host) -> None:
+            await super().apply(host)
+            host.path("/etc/a").chmod(0o666)
+
+    life.wanted.list = (Expiring(Path("/etc/a"), b"ours"), Meddling(Path("/etc/pki/b"), b"ours"))
+    life.reconciler.accept(stage(generation=2), "n1")
+    await until(lambda: life.report.status().observed_generation == 2 and life.report.status().converged)
+    host.path("/etc/pki/b").unlink()
+    await until(lambda: len(life.events()) == 2)
+    assert life.events() == ["DriftRepaired"] * 2
 
 
 async def test_changes_made_by_a_pass_do_not_trigger_another(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -48,6 +49,17 @@ async def test_static_pod_logs_of_recent_runs_are_read_in_order(host: Host, plac
     (found,) = await TerminationLogs(host.root, first_read_after_s=0.0).add(spec(), (DEAD,))
     assert found.log == ("long ago it ended", "before it ended", "now it ended")
     assert found.restarts == 1
+
+
+async def test_lines_from_before_the_boot_are_not_quoted(
+    host: Host, place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kubefort.system.startup.age_s", lambda _: 60.0)
+    for start, (age_s, said) in enumerate(((300, "before the boot"), (10, "since the boot"))):
+        written_at = datetime.now(UTC) - timedelta(seconds=age_s)
+        place(LOG.format("a", start), f"{written_at:%FT%TZ} stderr F {said}\n")
+    (found,) = await TerminationLogs(host.root, first_read_after_s=0.0).add(spec(), (DEAD,))
+    assert found.log == ("since the boot",)
 
 
 async def test_unit_log_is_read_from_the_journal(host: Host, binaries: FakeBinaries) -> None:
