@@ -13,7 +13,8 @@ BINARY = "qemu-system-x86_64"
 ACCELERATORS = {
     "kvm": ("-accel", "kvm", "-cpu", "host"),
     # Vector instructions are emulated more slowly than the scalar code that hashes and ciphers fall back to.
-    "tcg": ("-accel", "tcg,thread=multi,tb-size=1024", "-cpu", "qemu64"),
+    # With a thread for each CPU, QEMU 7.2 can run stale translations of code that the kernel patches, which panics it.
+    "tcg": ("-accel", "tcg,thread=single,tb-size=1024", "-cpu", "qemu64"),
 }
 KERNEL_ARGUMENTS = (
     *("root=/dev/nvme0n1", "rootwait", "rw", "console=ttyS0", "net.ifnames=0"),
