@@ -7,7 +7,8 @@ from kubefort_agent.core.resources.file import File
 from kubefort_agent.core.resources.link import Symlink
 from kubefort_agent.system.systemd import UNITS
 
-NAME = "kubefort-stagger.service"
+UNIT_FILE = UNITS / "kubefort-stagger.service"
+LINK = UNITS / "multi-user.target.wants" / UNIT_FILE.name
 
 # With "-", the host also starts if the package is broken or was removed.
 _UNIT = """\
@@ -29,7 +30,4 @@ def stagger(spec: NodeSpec) -> tuple[Resource, ...]:
     if start_order[0] == spec.node or spec.cluster.external_etcd:
         return ()
     unit = _UNIT.format(own_address=spec.node.address, start_order=" ".join(node.address for node in start_order))
-    return (
-        File(UNITS / NAME, unit.encode()),
-        Symlink(UNITS / "multi-user.target.wants" / NAME, str(UNITS / NAME)),
-    )
+    return (File(UNIT_FILE, unit.encode()), Symlink(LINK, str(UNIT_FILE)))

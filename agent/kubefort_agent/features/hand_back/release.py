@@ -20,7 +20,7 @@ from kubefort.model.hosts.spec import NodeSpec
 from kubefort.system import file_status, files, paths
 from kubefort.system.process import run
 
-from kubefort_agent.core.components import kubelet
+from kubefort_agent.core.components import kubelet, stagger
 from kubefort_agent.core.resources import binary, resolv_conf, secret, starts, sysctl
 from kubefort_agent.features.hand_back import kubeadm_patches, saved_routes
 from kubefort_agent.system import Host, facts, header
@@ -147,6 +147,8 @@ def _detach_units(host: Host) -> None:
     _remove_lines(host.path(UNITS / kubelet.UNIT), starting_with=guard("kubelet"))
     _remove_lines(host.path(UNITS / "containerd.service"), starting_with=BUNDLED_UNIT)
     files.remove(host.path(UNITS / "containerd.service.d/kubefort-disks.conf"))
+    files.remove(host.path(stagger.LINK))
+    files.remove(host.path(stagger.UNIT_FILE))
     # `systemctl enable` does not sync its link, and no agent will add it again after a power loss.
     files.sync_directory(host.path(UNITS / "multi-user.target.wants"))
 

@@ -6,14 +6,16 @@ from dataclasses import replace as replace_field
 import pytest
 import yaml
 from kubefort.errors import KubefortError
-from kubefort.model.hosts.spec import HandBackSpec
+from kubefort.model.hosts.spec import HandBackSpec, Node
 from kubefort.system import files, paths
 from kubefort_agent.core.components import kubelet
 from kubefort_agent.core.components.component import Context
+from kubefort_agent.core.components.stagger import stagger
 from kubefort_agent.features.hand_back.release import release
 from kubefort_agent.system import header
 from kubefort_agent.system.facts import HostFacts
 from kubefort_agent.system.runtimes.containerd_config import BUNDLED_UNIT, has_bundled_unit
+from msgspec.structs import replace
 
 from tests.support.agent import reconciler
 from tests.support.agent.specs import W1, make_cluster, make_spec
@@ -75,6 +77,15 @@ async def test_nothing_refers_to_the_agent_and_no_key_or_snapshot_is_lost(host):
         "/var/lib/kubefort/secrets.handed-back/replaced/pki/ca.key.1": "an earlier key",
         "/var/lib/kubefort/snapshots.handed-back/a.tar": "a snapshot",
     }
+
+
+async def test_the_unit_that_orders_the_start_of_etcd_is_removed(host):
+    first, second = (Node(f"cp{n}", f"10.0.0.{n}", "control-plane") for n in (1, 2))
+    for resource in stagger(replace(SPEC, node=first, peers=(second,))):
+        await resource.apply(host)
+    assert len([path for path in contents(host) if "stagger" in path]) == 2
+    await release(host, SPEC)
+    assert [path for path, text in contents(host).items() if "stagger" in path or "kubefort-agent" in text] == []
 
 
 async def test_the_patch_has_only_what_is_special_to_the_host(host):
