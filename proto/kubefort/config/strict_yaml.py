@@ -212,11 +212,14 @@ def _scalar(event: Any) -> Any:
 
 def _key(event: Any, parent_path: str) -> str:
     _require_allowed(event)
-    if not isinstance(event, yaml.ScalarEvent):
+    if not isinstance(event, yaml.ScalarEvent) or _is_empty(event):
         raise _Rejected(event.start_mark, "a key must be a string")
     if event.value == "<<" and not event.style:
         raise _Rejected(event.start_mark, "merge keys (<<) are not allowed", "repeat the values instead")
     if _HELM_VALUES.match(parent_path):
         # As in a values file, a key has a type too: `on` becomes "true".
-        return kubectl_yaml.key_text(_scalar(event))
+        key = _scalar(event)
+        if key is None:
+            raise _Rejected(event.start_mark, "a key cannot be null", "put the key in quotes")
+        return kubectl_yaml.key_text(key)
     return str(event.value)

@@ -106,6 +106,12 @@ def test_a_value_that_a_comma_would_cut_is_refused(value: str, after: str) -> No
     assert "quotes" in refusal.value.hint
 
 
+@pytest.mark.parametrize("text", ["a: 1\n?", "addons:\n- values: {~: 1}", "addons:\n- values: {a: {null: 1}}"])
+def test_a_null_key_is_refused_as_by_kubectl(text: str) -> None:
+    with pytest.raises(InvalidInput, match=r"^f:\d:\d+: a key "):
+        strict_yaml.parse(text, "f")
+
+
 def test_a_tab_for_indentation_is_named() -> None:
     with pytest.raises(InvalidInput, match=r"^f:2:1: .* has a tab"):
         strict_yaml.parse(b"a:\n\tb: 1\n", "f")
