@@ -3,10 +3,10 @@
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from time import monotonic, sleep, strftime  # real processes need the real clock, also in a test that simulates one
 from typing import NamedTuple
 
 
@@ -104,23 +104,23 @@ def pipe(producer: Sequence[str | Path], consumer: Sequence[str | Path], timeout
 
 def say(message: str) -> None:
     """Print a progress line to stderr."""
-    print(f"lab {time.strftime('%H:%M:%S')}  {message}", file=sys.stderr, flush=True)
+    print(f"lab {strftime('%H:%M:%S')}  {message}", file=sys.stderr, flush=True)
 
 
 @contextmanager
 def step(title: str) -> Iterator[None]:
     """Print the title of a slow step, and its duration when it ends."""
-    start = time.monotonic()
+    start = monotonic()
     say(f"{title} ...")
     yield
-    say(f"{title}: {time.monotonic() - start:.1f} s")
+    say(f"{title}: {monotonic() - start:.1f} s")
 
 
 def until(description: str, condition: object, timeout: float, interval: float = 0.1) -> None:
     """Poll the callable `condition` until it is true. After `timeout` seconds, raise LabError with `description`."""
     assert callable(condition)
-    deadline = time.monotonic() + timeout
+    deadline = monotonic() + timeout
     while not condition():
-        if time.monotonic() > deadline:
+        if monotonic() > deadline:
             raise LabError(f"timed out after {timeout:.0f} s waiting for: {description}")
-        time.sleep(interval)
+        sleep(interval)
