@@ -124,9 +124,10 @@ docs: $(READY) ## Build the documentation site in build/site, and check its link
 ## Test
 
 LINTS := lint-style lint-format lint-types lint-imports lint-proto lint-generated lint-schemas lint-docs lint-examples lint-workflows
+# Their output goes through cat: --output-sync locks stdout, and waits forever if that is a /dev/null that dockerd has locked.
 .PHONY: lint $(LINTS)
 lint: $(READY) ## Run ruff, mypy, import-linter, buf and actionlint, and check generated files, links and examples (make -k runs all)
-	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS)
+	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) | cat
 
 lint-style: $(READY)
 	$(BIN)/ruff check --quiet $(SOURCES) tests
@@ -190,7 +191,7 @@ timing: $(READY) apt-test ## Run the integration tests that measure failover tim
 
 .PHONY: test
 test: check-test $(READY) ## Run lint, unit and integration (root)
-	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) apt-test  # apt runs while mypy does
+	@$(MAKE) --no-print-directory -j2 --output-sync TOGETHER=1 $(LINTS) apt-test | cat  # apt runs while mypy does
 	@$(MAKE) --no-print-directory unit integration
 
 .PHONY: mutate

@@ -1,5 +1,6 @@
 """Test targets install the tools that a minimal Debian lacks before they run pytest, and the demo announces its own."""
 
+import fcntl
 import re
 import subprocess
 
@@ -15,6 +16,15 @@ def test_a_target_installs_its_tools_first(target: str, tools: set[str]) -> None
         ["make", "--dry-run", target], cwd=REPOSITORY, capture_output=True, text=True, check=True
     ).stdout
     assert tools <= set(re.findall(r"(\S+)=\S+", plan.partition("pytest")[0]))
+
+
+@pytest.mark.parametrize(("lint", "code"), [("help", 0), ("lint-style", 2)])
+def test_lint_ends_with_its_result_while_another_process_has_locked_its_output(tmp_path, lint: str, code: int) -> None:
+    make = ["make", "--old-file=.venv/.ready", "lint", f"LINTS={lint}", "BIN=/missing"]
+    command = ["timeout", "--signal=KILL", "30", *make]  # make ignores SIGTERM while it waits for the lock
+    with (tmp_path / "output").open("w") as output:
+        fcntl.lockf(output, fcntl.LOCK_EX)
+        assert subprocess.run(command, cwd=REPOSITORY, stdout=output, check=False).returncode == code
 
 
 def test_the_demo_first_names_every_package_that_it_installs() -> None:
